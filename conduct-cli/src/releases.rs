@@ -4,16 +4,14 @@
 use std::time::Duration;
 
 use conduct_api::{
-    MonitoringState, Project, ProjectChange, ProjectRelease, ProjectService, RELEASE_CONFLICT,
-    ReleaseKind, ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
+    MonitoringState, Project, ProjectChange, ProjectRelease, ProjectService, ReleaseKind,
+    ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
 };
-use conduct_client::{Client, ClientError};
 use conduct_model::SortedMap;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::errors::Error;
-use crate::retry::Retries;
 use crate::session::{Session, WaitOptions};
 use crate::wait::{FailingChecks, failure_with_logs};
 use crate::{Exit, Failure, format_seconds, pluralize};
@@ -64,26 +62,6 @@ struct ReportedProgress {
     checks: FailingChecks,
 }
 
-/// Requests a release that is derived from the current one. Such a request is not idempotent, so it
-/// is repeated only if it had no effect.
-pub(crate) async fn submit(
-    client: &Client,
-    path: &str,
-    project: &str,
-    request: &impl serde::Serialize,
-) -> Result<ProjectRelease, ClientError> {
-    let mut retries = Retries::default();
-    loop {
-        let result = client.post(path, project, request).await;
-        match &result {
-            Err(error)
-                if error.code() == Some(RELEASE_CONFLICT)
-                    && retries.wait_for_retry(error).await => {}
-            _ => return result,
-        }
-    }
-}
-
 /// Changes services of the project `name` in one release, and prints their new state.
 pub(crate) async fn change(
     name: &str,
@@ -92,22 +70,23 @@ pub(crate) async fn change(
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let client = session.client()?;
-    let (project, id) = match submit(&client, paths::PROJECT_CHANGES, name, change).await {
-        Err(error) if error.code() == Some("unchanged") => {
-            session.output.note("Nothing to change.");
-            (client.project(name).await?, None)
-        }
-        Err(error) => return Err(error.into()),
-        Ok(release) if wait.no_wait => {
-            let text = format!("Release {} of {name} was accepted.\n", release.number);
-            session.report(&text, &json!(release))?;
-            return Ok(Exit::Done);
-        }
-        Ok(release) => {
-            let id = release.id.clone();
-            (follow_within(name, release, wait, session).await?, Some(id))
-        }
-    };
+    let (project, id) =
+        match client.post::<ProjectRelease>(paths::PROJECT_CHANGES, name, change).await {
+            Err(error) if error.code() == Some("unchanged") => {
+                session.output.note("Nothing to change.");
+                (client.project(name).await?, None)
+            }
+            Err(error) => return Err(error.into()),
+            Ok(release) if wait.no_wait => {
+                let text = format!("Release {} of {name} was accepted.\n", release.number);
+                session.report(&text, &json!(release))?;
+                return Ok(Exit::Done);
+            }
+            Ok(release) => {
+                let id = release.id.clone();
+                (follow_within(name, release, wait, session).await?, Some(id))
+            }
+        };
 
     let is_selected = |name: &String| match change {
         ProjectChange::Deploy { service, .. } => service == name,
@@ -157,7 +136,9 @@ fn find_successor<'p>(
     let next = project.releases.iter().find(|next| next.number > release.number)?;
     let is_continued = |service: &ReleaseService| {
         !matches!(service.action, ServiceAction::Create | ServiceAction::Replace)
-            || next.services.iter().any(|other| other.spec_id == service.spec_id)
+            || next.services.iter().any(|other| {
+                other.spec_id == service.spec_id && (other.replicas > 0 || service.replicas == 0)
+            })
     };
     let replaces_project =
         next.kind.is_down() || matches!(next.kind, ReleaseKind::Up | ReleaseKind::Rollback);
@@ -341,6 +322,7 @@ pub(crate) async fn watch(
     let mut state = ReleaseState::Deploying;
     let mut checked_at = Instant::now();
     let mut has_quorum = true;
+    let mut awaited = None;
     loop {
         // A node without quorum still responds, but with stale data. The readiness check makes the
         // client fail over to another node.
@@ -399,6 +381,14 @@ pub(crate) async fn watch(
             && state == ReleaseState::RollingBack
         {
             session.output.note(&release.message);
+        }
+
+        if std::mem::replace(&mut awaited, release.waits_for.clone()) != awaited
+            && let Some(job) = &awaited
+        {
+            let abort = session.command_in(name, "rollout abort").await;
+            session.output.note(format_args!("Release {} is {job}", release.number));
+            session.hint(format_args!("To stop the job and roll back: {abort}"));
         }
 
         let waits_for_removal =

@@ -10,6 +10,7 @@ mod api;
 mod audit;
 mod backups;
 mod cli;
+mod combinations;
 mod concurrent_changes;
 mod connection_limits;
 mod console;

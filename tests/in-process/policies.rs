@@ -173,6 +173,20 @@ fn a_failed_migration_keeps_its_service_and_cron_jobs_from_starting() {
 }
 
 #[test]
+fn rolling_back_a_service_skips_the_pre_start_steps_that_have_not_begun() {
+    let shop = Shop::start();
+    shop.write(1, &[("web", "")]);
+    shop.run("up").ok();
+    shop.write(2, &[("web", "")]);
+    let path = shop.cluster.dir().join("compose.yaml");
+    let steps = "pre_start: [{command: first}, {command: second}]";
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("x-conduct: {}", steps)).unwrap();
+
+    shop.run("up --no-wait").ok();
+    shop.assert_prints("rollback web --dry-run", "remove service web-pre-start-2");
+}
+
+#[test]
 fn policies_are_restored_from_a_backup() {
     let old = Shop::start();
     let web = "rate_limit: {per_client: 5/s}, autoscale: {min: 2, max: 4, cpu: 70}";

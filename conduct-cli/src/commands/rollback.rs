@@ -1,6 +1,6 @@
 //! `conduct rollback`: rolls a project or service back to an earlier release.
 
-use conduct_api::{ProjectRollback, RolloutState, paths};
+use conduct_api::{Project, ProjectRelease, ProjectRollback, RolloutState, ServiceAction, paths};
 use serde_json::json;
 
 use super::history::{Subject, resolve_subject};
@@ -8,7 +8,7 @@ use crate::compose::report_deletions;
 use crate::errors::Error;
 use crate::rollouts::{RolloutOptions, service_rollouts};
 use crate::session::Session;
-use crate::{Exit, Failure, releases};
+use crate::{Exit, Failure, releases, sanitize};
 
 /// Roll back a project or service to its previous release and settings
 ///
@@ -24,6 +24,9 @@ pub(crate) struct Args {
     /// Release to roll back to, as listed by `conduct history`
     #[arg(long, value_name = "RELEASE")]
     to: Option<String>,
+    /// Show what the rollback would change, without changing anything
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     rollout: RolloutOptions,
 }
@@ -42,9 +45,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let client = session.client()?;
     let subject = service.as_ref().unwrap_or(&project.name).clone();
-    let request = ProjectRollback { service, to };
-    let release =
-        releases::submit(&client, paths::PROJECT_ROLLBACK, &project.name, &request).await?;
+    let request = ProjectRollback { service, to, dry_run: args.dry_run };
+    let release: ProjectRelease =
+        client.post(paths::PROJECT_ROLLBACK, &project.name, &request).await?;
 
     let to = release.rollback_to.unwrap_or_default();
     let mut text = "is rolling back to";
@@ -58,6 +61,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let mut document = json!(release);
+    if args.dry_run {
+        let text = format!("{subject} would be rolled back to release {to}.\n");
+        session.show(&(text + &describe_plan(&project, &request, &release)), &document)?;
+        return Ok(Exit::Done);
+    }
     if !wait.no_wait {
         let id = release.id.clone();
         let updated = releases::follow_within(&project.name, release, &wait, session).await?;
@@ -73,6 +81,42 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let text = format!("{subject} {text} release {to}.\n");
     session.report(&text, &document)?;
     Ok(Exit::Done)
+}
+
+/// Lists what a rollback changes, in the format of `conduct diff`.
+fn describe_plan(
+    project: &Project,
+    request: &ProjectRollback,
+    rollback: &ProjectRelease,
+) -> String {
+    let mut text = String::new();
+    for service in &rollback.services {
+        let action = match service.action {
+            ServiceAction::Keep if !service.is_restarted => continue,
+            ServiceAction::Keep => "restart".to_owned(),
+            action => action.to_string(),
+        };
+        text += &format!("{action} service {}\n", service.name);
+
+        let old = project.services.iter().find(|old| old.name == service.name);
+        let image = old.and_then(|old| old.image.as_ref()).zip(service.image.as_ref());
+        if let Some((from, to)) = image.filter(|(from, to)| from != to) {
+            text += &format!("  image: {} → {}\n", sanitize(from), sanitize(to));
+        }
+        let scale = old.map_or(0, |old| old.scale);
+        if service.is_job && service.replicas == 0 {
+            text += "  → does not run again\n";
+        } else if scale != service.replicas
+            && old.is_none_or(|old| old.policies.autoscale.is_none())
+        {
+            text += &format!("  replicas: {scale} → {}\n", service.replicas);
+        }
+    }
+    text.extend(rollback.removed.iter().map(|name| format!("remove service {name}\n")));
+    // The rollback of one service completes the changes of secrets that are in progress.
+    let verb = if request.service.is_some() { "set" } else { "restore" };
+    text.extend(rollback.secrets.iter().map(|name| format!("{verb} secret {name}\n")));
+    text
 }
 
 async fn roll_back_with_rollout(
@@ -114,6 +158,12 @@ async fn roll_back_with_rollout(
                 .into());
         }
     };
+
+    if args.dry_run {
+        let text = format!("{service} would be rolled back to {}.\n", session.id(&target));
+        session.show(&text, &json!({"service": service, "new": target}))?;
+        return Ok(Exit::Done);
+    }
 
     let current =
         last.map(|rollout| rollout.new.as_str()).filter(|id| is_running(id) && *id != target);

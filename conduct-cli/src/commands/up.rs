@@ -737,7 +737,10 @@ async fn print_summary(
     let mut unreachable = None;
     let mut documents = Vec::new();
     for step in &plan.steps {
-        let spec = specs.iter().find(|spec| spec.bundle_id == step.id).cloned().unwrap_or_default();
+        // A later release may have replaced the service meanwhile.
+        let versions = crate::projects::specs_of(project, &step.service.name, &specs);
+        let spec = versions.max_by_key(|spec| (spec.scale() > 0, spec.bundle_id == step.id));
+        let spec = spec.cloned().unwrap_or_default();
         let name = &step.service.name;
         // An autoscaler or another user may have changed the count since the plan was made.
         let replicas = if step.service.is_global() {

@@ -17,7 +17,10 @@ use tokio::sync::mpsc;
 pub(crate) const CRASH_TAG: &str = "crash";
 /// If a node's first three instances have this tag, they exit with status 1 after becoming ready.
 pub(crate) const FLAKY_TAG: &str = "flaky";
+/// Instances with a tag that starts like this exit with status 0 after [`JOB_TIME`].
+pub(crate) const JOB_TAG: &str = "job";
 
+const JOB_TIME: Duration = Duration::from_secs(20);
 const STARTUP_TIME: Duration = Duration::from_millis(40);
 /// First fake PID. It exceeds the kernel's limit, so that no test can accidentally signal a real
 /// process.
@@ -53,6 +56,11 @@ impl Instances {
             events.send(RuntimeEvent::KindAvailable(ComponentKind::OciImage)).await.ok()?;
 
             while let Some(order) = received.recv().await {
+                if let RuntimeOrder::Start(start) = &order
+                    && start.descriptor.tags.iter().any(|tag| tag.starts_with(JOB_TAG))
+                {
+                    tokio::spawn(self.clone().complete_job(start.instance, events.clone()));
+                }
                 let results = self.0.lock().unwrap().execute(order);
                 for event in results {
                     if matches!(event, RuntimeEvent::Started { .. }) {
@@ -64,6 +72,16 @@ impl Instances {
             Some(())
         });
         Box::new(move |order| orders.send(order).expect("the runtime is running"))
+    }
+
+    async fn complete_job(self, job: InstanceId, events: mpsc::Sender<RuntimeEvent>) -> Option<()> {
+        tokio::time::sleep(JOB_TIME).await;
+        let exit = {
+            let mut state = self.0.lock().unwrap();
+            let is_alive = matches!(state.instances.get(&job), Some(Adopted::Alive { .. }));
+            is_alive.then(|| state.exit(job, ExitStatus::Code(0)))?
+        };
+        events.send(exit).await.ok()
     }
 }
 

@@ -37,8 +37,7 @@ impl Retries {
     /// Returns whether the request should be retried after `error`. If so, sleeps for the retry
     /// interval first.
     pub async fn wait_for_retry(&mut self, error: &ClientError) -> bool {
-        let should_retry = (matches!(error.status(), Some(429 | 503 | 504))
-            || error.code() == Some(conduct_api::RELEASE_CONFLICT))
+        let should_retry = matches!(error.status(), Some(429 | 503 | 504))
             && self.first_failure.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME_MAX;
         if should_retry {
             sleep(RETRY_INTERVAL).await;

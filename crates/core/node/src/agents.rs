@@ -99,6 +99,7 @@ impl Node {
             | Message::FetchResponse(_)
             | Message::Outdated
             | Message::Exited(_)
+            | Message::Edit(..)
             | Message::ConfirmRequest(_)
             | Message::ConfirmResponse(_)
             | Message::Copy(_)

@@ -326,8 +326,7 @@ impl Object for RolloutCommand {
     const KIND: &'static str = "rollout-command";
 }
 
-/// Stores deployments as replicated objects, keyed by project name and request ID:
-/// `PROJECT/REQUEST`.
+/// Stores releases as replicated objects, keyed by `PROJECT/RECORD`.
 impl Object for Release {
     const KIND: &'static str = object_kinds::RELEASE;
 }
@@ -345,6 +344,11 @@ impl ReleaseHistory {
     /// deployment may still be in progress.
     pub fn current(&self) -> Option<(&ReleaseId, &Release)> {
         self.0.iter().rfind(|(_, release)| release.is_in_effect())
+    }
+
+    /// Returns the release that a client's request has created.
+    pub fn find(&self, request: RequestId) -> Option<(&ReleaseId, &Release)> {
+        self.0.iter().rfind(|(_, release)| release.request == request)
     }
 
     /// Returns the successful deployments, newest first.
@@ -614,8 +618,8 @@ impl Objects {
     }
 
     pub fn releases(&self, project: &ProjectName) -> ReleaseHistory {
-        let releases = self.of_project::<Release>(project).filter_map(|(request, release)| {
-            Some((ReleaseId { number: release.number, request: request.parse().ok()? }, release))
+        let releases = self.of_project::<Release>(project).filter_map(|(record, release)| {
+            Some((ReleaseId { number: release.number, record: record.parse().ok()? }, release))
         });
         ReleaseHistory(releases.collect())
     }

@@ -91,6 +91,7 @@ impl Node {
             Command::Unload { spec } => self
                 .write_rejection()
                 .or_else(|| self.reads.begin(&mut self.shared, Reader::Unload(client, id, spec))),
+            Command::Edit { project, edit } => self.begin_edit(client, id, project, edit),
             Command::Scale { spec, scale, affinity } => {
                 let instances = if scale == 1 { "instance" } else { "instances" };
                 let beside = affinity.map(|other| format!(" beside {}", other.short()));
@@ -851,10 +852,19 @@ impl Node {
         name: &str,
         value: &T,
     ) {
+        let outcome = self.try_set_object(request, name, value);
+        self.apply_write_result(outcome);
+    }
+
+    pub(crate) fn try_set_object<T: Object>(
+        &mut self,
+        request: RequestId,
+        name: &str,
+        value: &T,
+    ) -> Result<Written, StateError> {
         let object = ObjectRecord { request, value: Some(codec::encode(value)) };
         let key = RecordKey::Object(T::KIND.into(), name.into());
-        let outcome = self.shared.state.set(ClockReading::Own(self.shared.now.wall), key, object);
-        self.apply_write_result(outcome);
+        self.shared.state.set(ClockReading::Own(self.shared.now.wall), key, object)
     }
 
     pub(crate) fn remove_object<T: Object>(&mut self, name: &str) {

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{NodeType, Object};
 use crate::event::{Event, QuarantineReason};
 use crate::features::FEATURE_LEVEL;
+use crate::requests::{AdmissionError, Edit};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
@@ -377,6 +378,8 @@ pub enum Command {
     Load(Box<Load>),
     /// Remove a spec from the cluster. Rejected while it has instances.
     Unload { spec: SpecId },
+    /// Create a release. Acknowledged once its deployment has started, and this node has its record.
+    Edit { project: ProjectName, edit: Box<Edit> },
     /// Set the desired number of instances. A scale of 0 stops the spec.
     Scale {
         spec: SpecId,
@@ -551,6 +554,10 @@ pub struct QuarantineStatus {
 /// The reason why a command was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandRejection {
+    #[error(transparent)]
+    Edit(AdmissionError),
+    #[error("no node could take the change to {0} in time, so nothing was changed\ntry again")]
+    NoOwner(ProjectName),
     #[error("spec {} is not loaded", .0.short())]
     NotLoaded(SpecId),
     #[error("affinity spec {} is not loaded", .0.short())]

@@ -21,9 +21,11 @@ mod cluster;
 mod commands;
 mod confirmations;
 mod driver;
+mod edits;
 mod event;
 mod exits;
 mod features;
+mod forwarding;
 #[doc(hidden)]
 pub mod hostile;
 mod leases;
@@ -41,6 +43,7 @@ mod quorum_reads;
 mod quotas;
 mod records;
 mod recovery;
+mod requests;
 mod restore;
 mod secrets;
 mod shared;
@@ -50,7 +53,7 @@ mod view;
 mod watch;
 mod withdrawals;
 
-pub use admission::{AdmissionError, AdmittedRollout, ReleaseRequest, RolloutParams};
+pub use admission::{AdmittedRollout, RolloutParams};
 pub use claims::NameOwners;
 pub use cluster::{
     AccessToken, Claim, DeclaredNames, FinishedRollout, LateChange, LateChanges, LateOutcome,
@@ -58,15 +61,16 @@ pub use cluster::{
     RolloutHistoryEntry, Secret, SharedNetwork, rollout_name,
 };
 pub use conduct_membership::Status;
+pub use conduct_model::ServiceChange;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, Recreate, covers, matches};
 pub use conduct_scheduler::{
     AutoscaleDecision, Autoscaling, Cause, CopyState, CronPolicy, Decision, Deployment,
     DeploymentFailure, DeploymentResult, DeploymentStage, InstanceState, LoadSample, Location,
     NEARBY_MAX, Operation, OperationKind, Policies, Progress, ProjectService, Release, ReleaseId,
     ReleaseKind, RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure,
-    RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule, ScheduleControl, ServiceChange,
-    ServiceFailure, SingleCopy, Stage, StopReason, Verdict, Volume, VolumeAction, VolumeFailure,
-    VolumeReplica, VolumeRequest,
+    RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule, ScheduleControl, ServiceFailure,
+    SingleCopy, Stage, StopReason, Verdict, Volume, VolumeAction, VolumeFailure, VolumeReplica,
+    VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
@@ -77,12 +81,12 @@ pub use driver::{
 };
 pub use event::{Event, EventKind, QuarantineReason};
 pub use node::Node;
-pub use operations::ProjectChange;
 pub use persistence::{
     Crash, Fingerprint, Restored, Settled, SettledMember, instance_disk_key, state_disk_entries,
     state_on_disk,
 };
 pub use quotas::QuotaRequest;
+pub use requests::{AdmissionError, Definition, Edit, ProjectChange};
 pub use view::{
     DesiredView, InstanceView, MemberView, SpecDiagnosis, SpecView, View, ViewFingerprint,
     VolumeView,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use conduct_membership::Delivery;
 use conduct_model::{
-    Digest, InstanceId, NodeKey, ProjectName, SortedSet, SpecId, TimeSpan, WallTime,
+    Digest, InstanceId, NodeKey, ProjectName, RequestId, SortedSet, SpecId, TimeSpan, WallTime,
 };
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ArchivePage, InstancePage, NodeReport};
 use crate::driver::{Effect, LeasePriority};
+use crate::requests::{AdmissionError, Edit};
 
 /// A status report from an agent, which a voter stores as one replicated record on the agent's
 /// behalf.
@@ -95,6 +96,19 @@ pub(crate) enum Message {
     FetchResponse(Option<Delta>),
     /// The sender's instances that have exited, although it cannot update its instance list.
     Exited(Exits),
+    Edit(RequestId, EditMessage),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum EditMessage {
+    Request(ProjectName, Box<Edit>),
+    /// A quorum has stored this version of the assignment, which includes the release.
+    Accepted(conduct_scheduler::Version),
+    Rejected(AdmissionError),
+    /// The sender is not the owner, or has given up.
+    Retry {
+        may_have_applied: bool,
+    },
 }
 
 /// Confirms that the node `proxy` no longer routes to these stopping instances on `host`.

@@ -5,17 +5,15 @@
 //! automatic rollback reverts only those changes, so it never undoes a later release. If it
 //! restores a release that was replaced before its verdict, monitoring of that release resumes.
 
-use conduct_model::{
-    Digest, ProjectName, RequestId, SecretId, SecretName, SortedSet, SpecId, TimeSpan, WallTime,
-};
+use conduct_model::{ProjectName, RequestId, SecretName, SortedSet, SpecId, TimeSpan, WallTime};
 use conduct_scheduler::{
-    DeploymentResult, ProjectRequests, ProjectService, Release, ReleaseId, ReleaseKind, Verdict,
-    WatchRequest,
+    DeploymentResult, ProjectRequests, ProjectService, Release, Verdict, WatchRequest,
 };
 
-use crate::admission::AdmissionError;
-use crate::cluster::{ReleaseHistory, Secret, rollout_name};
+use crate::cluster::{ReleaseHistory, rollout_name};
+use crate::edits::Draft;
 use crate::node::Node;
+use crate::requests::AdmissionError;
 use crate::view::View;
 
 /// The changes of a release that no later release has replaced.
@@ -45,7 +43,7 @@ fn has_failed(release: &Release) -> bool {
 fn repeats(later: &Release, earlier: &Release) -> bool {
     let mut names = later.services.keys().chain(earlier.services.keys());
     names.all(|name| spec_of(later, name) == spec_of(earlier, name))
-        && (later.secrets.is_empty() || later.secrets == earlier.secrets)
+        && later.secrets == earlier.secrets
 }
 
 impl ReleaseHistory {
@@ -54,19 +52,13 @@ impl ReleaseHistory {
         release.verdict.is_none()
             && matches!(release.finished, None | Some((_, DeploymentResult::Succeeded)))
             && release.services.values().any(|service| service.monitor > TimeSpan::ZERO)
-            && self
-                .with_inherited(release)
-                .find(|origin| origin.kind.changes_definition())
-                .is_some_and(|origin| {
-                    matches!(origin.kind, ReleaseKind::Files | ReleaseKind::Deploy)
-                })
+            && release.is_monitored
     }
 
     /// Returns the release that rolls back `failed` automatically, or the one that superseded it.
     pub fn rollback_of(&self, failed: &Release) -> Option<&Release> {
-        self.0.values().filter(|release| release.is_in_effect()).find(|release| {
-            self.with_inherited(release).any(|origin| origin.reverts == Some(failed.number))
-        })
+        let mut releases = self.0.values();
+        releases.find(|release| release.is_in_effect() && release.reverts == Some(failed.number))
     }
 
     /// Returns whether a release has failed monitoring, and its rollback has yet to be written.
@@ -109,8 +101,7 @@ impl ReleaseHistory {
             .0
             .values()
             .filter(|release| self.awaits_verdict(release) || self.awaits_rollback(release));
-        let needed =
-            open.flat_map(|release| self.with_inherited(release).chain(self.predecessor(release)));
+        let needed = open.flat_map(|release| [Some(release), self.predecessor(release)]).flatten();
         let rollbacks = self
             .0
             .values()
@@ -133,9 +124,16 @@ impl ReleaseHistory {
                 .services
                 .iter()
                 .filter(|(_, service)| !service.is_job && service.scale() > 0);
+            // Crashes count against a later release that has restarted the service with a new secret.
+            let unproven = self.successors(release).filter(|later| {
+                self.awaits_verdict(later) || has_failed(later) && self.rollback_of(later).is_none()
+            });
+            let newer_secrets =
+                Vec::from_iter(unproven.flat_map(|later| self.changes(later).secrets));
             let changed = running.clone().filter(|(name, service)| {
-                changes.services.contains(name)
-                    || changes.secrets.iter().any(|secret| uses_secret(service.spec, secret))
+                let is_used = |secret: &&SecretName| uses_secret(service.spec, secret);
+                (changes.services.contains(name) || changes.secrets.iter().any(is_used))
+                    && !newer_secrets.iter().any(is_used)
             });
             let is_suspect = |later: &Release| {
                 let changes = self.changes(later);
@@ -165,13 +163,6 @@ impl ReleaseHistory {
             };
             requests.watches.insert(*id, request);
         }
-    }
-
-    /// Returns a release, followed by the unfinished ones that it superseded.
-    fn with_inherited<'a>(&'a self, release: &'a Release) -> impl Iterator<Item = &'a Release> {
-        std::iter::successors(Some(release), move |later| {
-            self.0.get(&later.inherits.filter(|id| id.number < later.number)?)
-        })
     }
 
     /// Returns the finished releases that took effect after `release`, newest first.
@@ -246,31 +237,34 @@ impl View {
         let target = releases
             .predecessor(failed)
             .ok_or_else(|| AdmissionError::Conflict("there is no earlier release".to_owned()))?;
-        let mut request =
-            self.rollback_request(project, None, Some(target.number), "conduct".to_owned(), at)?;
-        request.rolls_back = false;
+        // No client has made this request, so its ID must not match any client's.
+        let request = RequestId::from_u128(!failed.request.as_u128());
+        let mut draft = Draft::new(self, project, request, "conduct".to_owned(), at)?;
+        draft.start_rollback(target);
+        draft.release.rolls_back = false;
+        draft.release.reverts = Some(failed.number);
 
-        let changes = releases.changes(failed);
-        let latest = releases.successors(failed).next().unwrap_or(failed);
-        let is_last_definition = !releases.successors(failed).any(|later| later.changes_definition);
         // The rollback must not depend on the health of a service that it does not change.
-        request.services.retain(|name, old| {
-            let differs =
-                |new: &ProjectService| new.replicas != old.replicas || new.policies != old.policies;
-            changes.services.contains(&name)
-                || is_last_definition && latest.services.get(name).is_some_and(differs)
-        });
-        let kept = latest.services.keys().filter(|name| !changes.services.contains(name));
-        request.retained_services.get_or_insert_default().extend(kept.cloned());
-
-        for (name, version) in &mut request.secrets {
-            let id = SecretId { project: project.clone(), name: name.clone() };
-            let current = self.objects.version::<Secret>(&id.to_string());
-            if !changes.secrets.contains(&name) || current.as_ref() != failed.secrets.get(name) {
-                *version = current.unwrap_or(*version);
-            }
+        let changes = releases.changes(failed);
+        let mut names = SortedSet::from_iter(changes.services.into_iter().cloned());
+        if !releases.successors(failed).any(|later| later.changes_definition) {
+            let changed = failed.services.iter().filter(|(name, new)| {
+                target.services.get(*name).is_some_and(|old| {
+                    new.declared_replicas != old.declared_replicas || new.policies != old.policies
+                })
+            });
+            names.extend(changed.map(|(name, _)| name.clone()));
         }
-        Ok(Release { reverts: Some(failed.number), ..self.admit_release(project, request)? })
+        draft.restore_services(&names, target)?;
+
+        for (name, version) in &target.secrets {
+            let current = draft.current_secret(name);
+            let is_reverted =
+                changes.secrets.contains(&name) && current.as_ref() == failed.secrets.get(name);
+            let version = if is_reverted { *version } else { current.unwrap_or(*version) };
+            draft.release.secrets.insert(name.clone(), version);
+        }
+        draft.finish()
     }
 }
 
@@ -296,45 +290,25 @@ impl Node {
         else {
             return;
         };
-        if releases.0.values().any(|release| release.finished.is_none()) {
+        // The scheduler repeats its request until the rollback exists.
+        if !self.can_start_release(project)
+            || releases.0.values().any(|release| release.finished.is_none())
+        {
             return;
         }
 
-        let obstacle = match self.view().admit_automatic_rollback(
-            project,
-            &releases,
-            failed,
-            self.shared.now.wall,
-        ) {
-            Ok(rollback) => {
-                let request = rollback_id(*id, rollback.number);
-                return self.set_object_unconfirmed(
-                    request,
-                    &rollout_name(project, request),
-                    &rollback,
-                );
-            }
-            // The scheduler repeats its request.
-            Err(AdmissionError::InProgress(_) | AdmissionError::RollingBack(_)) => return,
-            Err(
-                AdmissionError::Malformed(text)
-                | AdmissionError::Conflict(text)
-                | AdmissionError::Unchanged(text)
-                | AdmissionError::Ambiguous(text, _),
-            ) => text,
+        let now = self.shared.now.wall;
+        let rollback = self.view().admit_automatic_rollback(project, &releases, failed, now);
+        let obstacle = match rollback.and_then(|rollback| self.start_release(project, &rollback)) {
+            Ok(()) | Err(AdmissionError::InProgress(_)) => return,
+            Err(error) => error.to_string(),
         };
         if let Some((_, Verdict::Failed { failure, .. })) = failed.verdict.clone() {
             self.write_verdict(
                 project,
-                id.request,
+                id.record,
                 Verdict::Failed { failure, obstacle: Some(obstacle) },
             );
         }
     }
-}
-
-/// Derives the ID of an automatic rollback, so that two successive owners write the same record.
-fn rollback_id(failed: ReleaseId, number: u64) -> RequestId {
-    let digest = Digest::of(format!("rollback {} {number}", failed.request).as_bytes());
-    RequestId::from_u128(u128::from_be_bytes(*digest.as_bytes().first_chunk().expect("32 bytes")))
 }

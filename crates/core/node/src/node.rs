@@ -36,7 +36,7 @@ use conduct_model::{
     Digest, Generation, NodeKey, Now, ProjectName, RequestId, SortedMap, SortedSet, SpecId, Time,
     TimeSpan, Uid, ZONE, label,
 };
-use conduct_scheduler::{Scheduler, SchedulerInput, SchedulerMessage};
+use conduct_scheduler::{Scheduler, SchedulerInput, SchedulerMessage, Version};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
 
@@ -55,6 +55,7 @@ use crate::persistence::{
     AfterWrite, CrashGuard, Entries, Fingerprint, PendingRecovery, Restored, SettledMember,
 };
 use crate::quorum_reads::QuorumReads;
+use crate::requests::Edit;
 use crate::shared::{Random, Shared, Work, is_live_status, mix, rendezvous_hash};
 use crate::sync::{DELTA_BYTES_MAX, Sync};
 use crate::watch::Watch;
@@ -106,6 +107,7 @@ pub struct Node {
     suppress_unknown_until: Time,
     pub(crate) confirmations: Confirmations,
     pub(crate) reads: QuorumReads,
+    pub(crate) edits: Edits,
     pub(crate) requests: Requests,
     pub(crate) claims: SortedMap<RequestId, ClaimAttempt>,
     pub(crate) leases: Leases,
@@ -188,6 +190,50 @@ pub(crate) enum PendingRecord {
     /// A pending subnet reservation. The value is the random ID under which it is stored in the
     /// cluster state.
     Subnet(u64),
+}
+
+/// The edits that are on their way to a release. See `forwarding.rs`.
+#[derive(Debug, Default)]
+pub(crate) struct Edits {
+    /// The edits of this node's clients.
+    pub(crate) outgoing: SortedMap<RequestId, OutgoingEdit>,
+    /// The edits of the projects that this node owns, oldest first.
+    pub(crate) incoming: Vec<IncomingEdit>,
+}
+
+#[derive(Debug)]
+pub(crate) struct OutgoingEdit {
+    pub(crate) clients: Vec<ClientHandle>,
+    pub(crate) project: ProjectName,
+    pub(crate) edit: Box<Edit>,
+    pub(crate) deadline: Time,
+    pub(crate) may_have_applied: bool,
+    pub(crate) stage: OutgoingStage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OutgoingStage {
+    SendAt(Time),
+    AtOwner(NodeKey),
+    /// The client gets its reply once it can read the release from this node.
+    Replicating(Version),
+}
+
+#[derive(Debug)]
+pub(crate) struct IncomingEdit {
+    pub(crate) from: NodeKey,
+    pub(crate) request: RequestId,
+    pub(crate) project: ProjectName,
+    pub(crate) edit: Box<Edit>,
+    pub(crate) deadline: Time,
+    pub(crate) stage: IncomingStage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IncomingStage {
+    Reading,
+    Queued,
+    Committing(Version),
 }
 
 /// An operation in progress on this node: leaving the cluster, shutting down or stopping the
@@ -291,6 +337,7 @@ impl Node {
             suppress_unknown_until: Time::ZERO,
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),
+            edits: Edits::default(),
             requests: Requests::restore(entries.requests, &mut shared.persistence),
             claims: SortedMap::new(),
             leases: Leases::default(),
@@ -476,6 +523,7 @@ impl Node {
         self.expire_exits();
         loop {
             self.drain_work();
+            self.advance_edits();
             self.report_instances();
             self.write_own_records();
             self.update_scheduler_reports();
@@ -505,12 +553,15 @@ impl Node {
 
     fn drain_work(&mut self) {
         while let Some(work) = self.shared.work.pop_front() {
+            // A purge must be acknowledged before its effects end this node's ownership.
+            self.advance_edits();
             match work {
                 Work::Membership(effect) => self.execute_membership_effect(effect),
                 Work::Scheduler(effect) => self.execute_scheduler_effect(effect),
                 Work::RequestConfirmed(request, disks) => {
                     self.handle_request_confirmed(request, disks);
                 }
+                Work::Edit(request) => self.edits.handle_read(request),
                 Work::Claim(request) => self.continue_claim(request),
                 Work::Unload(client, request, spec) => {
                     if let Some(reply) = self.submit_unload(client, request, spec) {
@@ -557,6 +608,7 @@ impl Node {
             self.sync.due(&self.shared.state),
             self.confirmations.due(),
             self.reads.due(),
+            self.edits.due(),
             self.claims_due(),
             self.leases.due(),
             self.withdrawals.due(),
@@ -778,6 +830,7 @@ impl Node {
             Message::Compare { summary, wall } => {
                 self.sync.handle_compare(&mut self.shared, from, summary, wall);
             }
+            Message::Edit(request, message) => self.handle_edit_message(from, request, message),
             Message::Pull(number, digest) => {
                 if let Err(error) = self.sync.handle_pull(&mut self.shared, from, number, &digest) {
                     self.handle_state_error(from, &error);

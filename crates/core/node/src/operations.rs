@@ -1,270 +1,300 @@
-//! Derives a project's next release from the current one when a client deploys, scales, stops,
-//! starts or restarts some of its services.
+//! The edits that change some services of a deployed project: `deploy`, `scale`, `stop`, `start` and
+//! `restart`.
 
-use conduct_model::{ProjectName, SecretId, SecretName, SortedMap, SpecId, WallTime};
-use conduct_scheduler::{Progress, ProjectService, Release, ReleaseKind, ServiceChange};
+use conduct_model::{ServiceChange, SortedMap, SpecId};
+use conduct_scheduler::{Progress, ProjectService, ReleaseKind};
 
-use crate::admission::{AdmissionError, ReleaseRequest};
-use crate::cluster::{ReleaseHistory, Secret};
-use crate::view::View;
+use crate::edits::{Draft, is_global};
+use crate::requests::AdmissionError;
+use crate::view::SpecView;
 
-/// A change to services of a deployed project. An empty list of names selects all services.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ProjectChange {
-    /// Replaces the spec of each service.
-    Deploy(SortedMap<String, SpecId>),
-    Scale(SortedMap<String, u32>),
-    Stop(Vec<String>),
-    /// A completed job or a service without replicas starts only if it is named.
-    Start(Vec<String>),
-    /// Like `Start`, but also restarts running containers.
-    Restart(Vec<String>),
+/// What an operation does to one service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Nothing,
+    Scale(u32),
+    Stop,
+    Start,
+    /// Restarts the containers, or runs them again if they have exited.
+    Restart,
 }
 
-/// Returns whether the service is being replaced, and uses the canary or blue-green strategy.
-fn is_staged(service: &ProjectService) -> bool {
-    service.change == ServiceChange::Replace && service.policies.rollout.is_some()
+/// What a service is doing, as far as `stop`, `start` and `restart` are concerned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    Stopped,
+    /// The service has replicas, but its deployment has not started them.
+    Pending,
+    Running,
+    Crashed,
+    Completed,
 }
 
-impl View {
-    /// Builds the request for the release that makes `change`. It lists only the affected services.
-    pub fn change_request(
-        &self,
-        project: &ProjectName,
-        change: &ProjectChange,
-        by: String,
-        at: WallTime,
-    ) -> Result<ReleaseRequest, AdmissionError> {
-        if let Some(failed) = self.rolling_back(project) {
-            return Err(AdmissionError::RollingBack(format!(
-                "release {} of {project} is rolling back\ntry again when it has finished",
-                failed.number
-            )));
-        }
-        let releases = self.objects.releases(project);
-        let Some((_, current)) = releases.current().filter(|(_, release)| !release.kind.is_down())
-        else {
-            return Err(AdmissionError::Conflict(format!(
-                "{project} is down\ndeploy it: conduct up"
-            )));
-        };
+fn activity(service: &ProjectService, spec: &SpecView) -> Activity {
+    // A restore leaves a completed job with a scale of 0.
+    let has_run = spec.scale() > 0 || service.is_job && service.is_kept;
+    let is_ready = spec.instances.values().any(|instance| instance.active);
+    if service.is_stopped {
+        Activity::Stopped
+    } else if service.policies.schedule.is_some() {
+        Activity::Running
+    } else if !has_run {
+        Activity::Pending
+    } else if spec.remaining_scale() == 0 {
+        Activity::Completed
+    } else if spec.error.is_some() && !is_ready {
+        Activity::Crashed
+    } else {
+        Activity::Running
+    }
+}
 
-        let (kind, names): (_, Vec<&String>) = match change {
-            ProjectChange::Deploy(specs) => (ReleaseKind::Deploy, specs.keys().collect()),
-            ProjectChange::Scale(counts) => (ReleaseKind::Scale, counts.keys().collect()),
-            ProjectChange::Stop(names) => (ReleaseKind::Stop, names.iter().collect()),
-            ProjectChange::Start(names) => (ReleaseKind::Start, names.iter().collect()),
-            ProjectChange::Restart(names) => (ReleaseKind::Restart, names.iter().collect()),
-        };
-        let existing = self.carry_over(current, &self.services(project));
-        if let Some(name) = names.iter().find(|name| !existing.contains_key(**name)) {
-            return Err(AdmissionError::Conflict(format!(
-                "{project} has no service {name}\nadd it to the Compose file, and run: conduct up"
-            )));
-        }
-
-        // A rollback skips canary and blue-green steps, but a release that inherits its work would not.
-        if matches!(current.kind, ReleaseKind::Rollback(_)) && existing.values().any(is_staged) {
-            return Err(AdmissionError::RollingBack(format!(
-                "{project} is rolling back\ntry again when it has finished"
-            )));
+impl Draft<'_> {
+    pub(crate) fn deploy(
+        &mut self,
+        name: &str,
+        spec: SpecId,
+        replaces: Option<SpecId>,
+    ) -> Result<(), AdmissionError> {
+        let mut service = self.service(name)?.clone();
+        let is_at_rest = self
+            .view
+            .objects
+            .releases(self.project)
+            .0
+            .values()
+            .all(|release| release.finished.is_some());
+        if replaces.is_some_and(|old| old != service.spec || service.is_stopped || !is_at_rest) {
+            let text = "another deployment started in the meantime".to_owned();
+            return Err(AdmissionError::Conflict(text));
         }
 
-        let number = self.next_release_number(project, &releases);
-        let mut services = SortedMap::new();
-        for (name, mut service) in existing {
-            if names.is_empty() || names.contains(&&name) {
-                // Inherited work is requested again, so that the client waits for it.
-                if self.change_service(&name, &mut service, change, number)? || !service.is_kept {
-                    services.insert(name, ProjectService { is_kept: false, ..service });
-                }
+        if spec != service.spec {
+            let mut services = self.release.services.values();
+            if services.any(|step| step.policies.pre_start_of.as_deref() == Some(name)) {
+                return Err(AdmissionError::Conflict(format!(
+                    "{name} has pre_start steps, which would not run with the new version\n\
+                     change the Compose file, and run: conduct up"
+                )));
             }
-        }
-        if services.is_empty() {
-            return Err(AdmissionError::Unchanged(format!("{project} is already in that state")));
-        }
-
-        if kind != ReleaseKind::Deploy {
-            self.check_pre_start(&releases, current, &services)?;
-            self.check_stop_during_update(project, current, &services)?;
-        }
-
-        let is_deploy = kind == ReleaseKind::Deploy;
-        let inherited = Some(current).filter(|release| release.finished.is_none());
-        // A later rollback to this release restores the secrets that it ran with.
-        let declared = if is_deploy { releases.definitions().next() } else { None };
-        let declared = declared.into_iter().flat_map(|(_, release)| release.secrets.keys());
-        let with_version = |name: &SecretName| {
-            let id = SecretId { project: project.clone(), name: name.clone() };
-            if inherited.is_some_and(|release| release.secrets.contains_key(name)) {
-                return None;
+            let info = self.view.require_descriptor(spec)?.service.as_ref();
+            service.image = info.and_then(|info| info.image.clone());
+            service.changes.clear();
+            if spec.archive == service.spec.archive {
+                service.changes.push("settings: changed".to_owned());
             }
-            let version = self.objects.version::<Secret>(&id.to_string())?;
-            Some((id.name, version))
-        };
+            service.spec = spec;
+        } else if service.is_kept {
+            return Err(self.unchanged_error());
+        }
 
-        Ok(ReleaseRequest {
-            kind,
-            services,
-            retained_services: None,
-            secrets: declared.filter_map(with_version).collect(),
-            rolls_back: is_deploy || inherited.is_some_and(|release| release.rolls_back),
-            deadline: inherited.map_or(Release::DEADLINE, |release| release.deadline),
-            by,
-            at,
-            commit: inherited.and_then(|release| release.commit.clone()),
-            env_files: None,
-            stop_timeout: None,
+        self.set_kind(ReleaseKind::Deploy);
+        self.release.rolls_back = true;
+        self.set_service(name, service)
+    }
+
+    pub(crate) fn scale(&mut self, counts: &SortedMap<String, u32>) -> Result<(), AdmissionError> {
+        let names = Vec::from_iter(counts.keys().cloned());
+        self.operate(ReleaseKind::Scale, &names, |name, _, _| {
+            counts.get(name).map_or(Operation::Nothing, |count| Operation::Scale(*count))
         })
     }
 
-    /// Rejects an operation that stops a service while it is being updated. The operation would
-    /// succeed, and so make a version that has never run the target of later starts and rollbacks.
-    fn check_stop_during_update(
-        &self,
-        project: &ProjectName,
-        current: &Release,
-        services: &SortedMap<String, ProjectService>,
+    pub(crate) fn run(
+        &mut self,
+        name: &str,
+        scale: Option<u32>,
+        offset: i32,
     ) -> Result<(), AdmissionError> {
-        if current.finished.is_some() {
-            return Ok(());
-        }
-        // A first deployment has nothing to roll back to, so it can be stopped at any time.
-        let state = self.deployments.get(project).filter(|state| state.has_served);
-        let Some(state) = state else { return Ok(()) };
-
-        let is_updating = |service: &ProjectService| {
-            let planned = state.specs.get(&service.spec);
-            matches!(service.change, ServiceChange::Create | ServiceChange::Replace)
-                && service.scale() > 0
-                && planned.is_none_or(|planned| planned.progress != Progress::Done)
-        };
-        let mut stopped = services.iter().filter(|(_, service)| service.scale() == 0);
-        match stopped.find(|(name, _)| current.services.get(*name).is_some_and(is_updating)) {
-            Some((name, _)) => Err(AdmissionError::InProgress(format!(
-                "a new version of {name} is being deployed\n\
-                 wait for it, or cancel the deployment: conduct rollout abort"
-            ))),
-            None => Ok(()),
+        let service = self.service(name)?;
+        let runs_one = service.is_job || is_global(&self.view.specs[&service.spec]);
+        match scale.unwrap_or(service.scale()).saturating_add_signed(offset) {
+            0 => self.stop(&[name.to_owned()]),
+            1 if runs_one => self.start(ReleaseKind::Start, &[name.to_owned()]),
+            count => self.scale(&[(name.to_owned(), count)].into()),
         }
     }
 
-    /// Rejects an operation that would let a service start before its `pre_start` steps completed.
-    fn check_pre_start(
-        &self,
-        releases: &ReleaseHistory,
-        current: &Release,
-        services: &SortedMap<String, ProjectService>,
-    ) -> Result<(), AdmissionError> {
-        if current.finished.is_none() {
-            let mut stopped = services.values().filter(|step| step.is_stopped && step.replicas > 0);
-            return match stopped.find_map(|step| step.policies.pre_start_of.as_ref()) {
-                Some(name) => Err(AdmissionError::Conflict(format!(
-                    "the pre_start steps of {name} have not finished\n\
-                     cancel the deployment: conduct rollout abort"
-                ))),
-                None => Ok(()),
-            };
+    pub(crate) fn stop(&mut self, names: &[String]) -> Result<(), AdmissionError> {
+        // During a rollback, the draft has an earlier version of the job that is running.
+        let jobs =
+            self.view.assignments.get(self.project).into_iter().flat_map(|own| own.running_jobs());
+        for (spec, job) in jobs {
+            if let Some((_, name)) = self.view.project_service(spec)
+                && (names.is_empty() || names.iter().any(|other| other == name))
+                && self.release.services.get(name).is_none_or(|drafted| drafted.spec != spec)
+            {
+                return Err(AdmissionError::InProgress(format!(
+                    "{name} of release {} is still running\nwait for it, or stop it: conduct rollout abort",
+                    job.release
+                )));
+            }
         }
 
-        let proven = releases.definitions().next().map(|(_, release)| &release.services);
-        let skips_steps = |name: &&String| {
-            let proven = proven.and_then(|all| all.get(*name)).map(|service| service.spec);
-            services.get(*name).is_some_and(|service| {
-                service.scale() > 0
-                    && proven != Some(service.spec)
-                    && self.specs[&service.spec].scale() == 0
-            })
-        };
-        let mut parents =
-            current.services.values().filter_map(|step| step.policies.pre_start_of.as_ref());
-        if let Some(name) = parents.find(skips_steps) {
-            return Err(AdmissionError::Conflict(format!(
-                "{name} has pre_start steps, and its deployment has failed\nretry it: conduct up"
-            )));
+        self.operate(ReleaseKind::Stop, names, |_, _, activity| match activity {
+            // Stopping a completed job would make the next start rerun it.
+            Activity::Stopped | Activity::Completed => Operation::Nothing,
+            Activity::Pending | Activity::Running | Activity::Crashed => Operation::Stop,
+        })
+    }
+
+    /// `kind` is `Start` or `Restart`.
+    pub(crate) fn start(
+        &mut self,
+        kind: ReleaseKind,
+        names: &[String],
+    ) -> Result<(), AdmissionError> {
+        let is_named = !names.is_empty();
+        self.operate(kind, names, |_, service, activity| {
+            let restarts = kind == ReleaseKind::Restart && !service.is_job;
+            let is_scheduled = service.policies.schedule.is_some();
+            match activity {
+                _ if service.replicas == 0 && is_named && !is_scheduled => Operation::Scale(1),
+                Activity::Stopped => Operation::Start,
+                _ if service.replicas == 0 => Operation::Nothing,
+                Activity::Pending => Operation::Start,
+                Activity::Completed | Activity::Crashed if is_named => Operation::Restart,
+                Activity::Running | Activity::Crashed if restarts => Operation::Restart,
+                Activity::Running | Activity::Crashed | Activity::Completed => Operation::Nothing,
+            }
+        })
+    }
+
+    fn check_is_up(&self) -> Result<(), AdmissionError> {
+        if self.base.is_none() {
+            let text = format!("{} is down\ndeploy it: conduct up", self.project);
+            return Err(AdmissionError::Conflict(text));
         }
         Ok(())
     }
 
-    /// Makes `change` to one service of release `number`. Returns whether there is anything to do.
-    fn change_service(
+    fn service(&self, name: &str) -> Result<&ProjectService, AdmissionError> {
+        let project = self.project;
+        self.check_is_up()?;
+        let service = self.release.services.get(name).ok_or_else(|| {
+            AdmissionError::Conflict(format!(
+                "{project} has no service {name}\nadd it to the Compose file, and run: conduct up"
+            ))
+        })?;
+        self.view.require_descriptor(service.spec)?;
+        Ok(service)
+    }
+
+    fn unchanged_error(&self) -> AdmissionError {
+        AdmissionError::Unchanged(format!("{} is already in that state", self.project))
+    }
+
+    /// Applies an operation to each of `names`, or to all services if it is empty.
+    fn operate(
+        &mut self,
+        kind: ReleaseKind,
+        names: &[String],
+        decide: impl Fn(&str, &ProjectService, Activity) -> Operation,
+    ) -> Result<(), AdmissionError> {
+        self.check_is_up()?;
+        self.set_kind(kind);
+        let names = match names {
+            [] => self.release.services.keys().cloned().collect(),
+            names => names.to_vec(),
+        };
+
+        let mut has_work = false;
+        for name in names {
+            let mut service = self.service(&name)?.clone();
+            let operation =
+                decide(&name, &service, activity(&service, &self.view.specs[&service.spec]));
+            // Unfinished work is requested again, so that the client waits for it.
+            if operation == Operation::Nothing && service.is_kept {
+                continue;
+            }
+            if let (ReleaseKind::Scale, Operation::Scale(count)) = (kind, operation) {
+                self.check_scalable(&name, &service, count)?;
+            }
+
+            self.apply(operation, &mut service);
+            self.check_unfinished_update(&name, &service)?;
+            self.check_pre_start(&name, &service)?;
+            self.release.services.insert(name, service);
+            has_work = true;
+        }
+        if has_work { Ok(()) } else { Err(self.unchanged_error()) }
+    }
+
+    fn apply(&self, operation: Operation, service: &mut ProjectService) {
+        service.is_kept = false;
+        match operation {
+            Operation::Nothing => return,
+            Operation::Restart => {
+                service.restart = self.release.number;
+                return;
+            }
+            Operation::Scale(count) => service.scale_manually(count),
+            Operation::Stop | Operation::Start => {}
+        }
+
+        service.is_stopped = operation == Operation::Stop;
+        if service.change == ServiceChange::Keep {
+            service.change = ServiceChange::Scale;
+        }
+    }
+
+    /// Rejects an operation that would stop a service while it is being updated. A canary would take
+    /// all traffic, or a version that has never run would become the target of starts and rollbacks.
+    fn check_unfinished_update(
         &self,
         name: &str,
-        service: &mut ProjectService,
-        change: &ProjectChange,
-        number: u64,
-    ) -> Result<bool, AdmissionError> {
-        self.require_descriptor(service.spec)?;
-        let spec = &self.specs[&service.spec];
-        let is_scheduled = service.policies.schedule.is_some();
-        // A restore leaves a completed job with a scale of 0.
-        let has_run = spec.scale() > 0 || service.is_job && service.is_kept;
-        let has_completed = !is_scheduled && has_run && spec.remaining_scale() == 0;
-
-        // Without its old instances, the new version would take all traffic without being promoted.
-        let stops_instances = match change {
-            ProjectChange::Stop(_) | ProjectChange::Restart(_) => true,
-            ProjectChange::Scale(counts) => counts.get(name) == Some(&0),
-            ProjectChange::Deploy(_) | ProjectChange::Start(_) => false,
+        service: &ProjectService,
+    ) -> Result<(), AdmissionError> {
+        let Some(before) = self.unfinished().and_then(|base| base.services.get(name)) else {
+            return Ok(());
         };
-        if stops_instances && is_staged(service) {
+        let is_stopped = service.scale() == 0 && before.scale() > 0;
+        if service.is_staged && (is_stopped || self.release.kind == ReleaseKind::Restart) {
             return Err(AdmissionError::InProgress(format!(
                 "a canary or blue-green deployment of {name} is in progress\n\
                  finish it first: conduct rollout promote, or conduct rollout abort"
             )));
         }
-
-        match change {
-            ProjectChange::Deploy(specs) => {
-                let Some(&spec_id) = specs.get(name).filter(|id| **id != service.spec) else {
-                    return Ok(false);
-                };
-                let info = self.require_descriptor(spec_id)?.service.as_ref();
-                service.image = info.and_then(|info| info.image.clone());
-                service.changes.clear();
-                if spec_id.archive == service.spec.archive {
-                    service.changes.push("settings: changed".to_owned());
-                }
-                service.spec = spec_id;
-                return Ok(true);
-            }
-            ProjectChange::Scale(counts) => {
-                let Some(&replicas) = counts.get(name) else { return Ok(false) };
-                self.check_scalable(name, service, replicas)?;
-                service.replicas = replicas;
-                service.is_scaled_manually = true;
-                service.is_stopped = false;
-            }
-            // Stopping a completed job would make the next start rerun it.
-            ProjectChange::Stop(_) if service.is_stopped || has_completed => return Ok(false),
-            ProjectChange::Stop(_) => service.is_stopped = true,
-            ProjectChange::Start(names) | ProjectChange::Restart(names) => {
-                let is_named = !names.is_empty();
-                if is_named && !is_scheduled {
-                    service.replicas = service.replicas.max(1);
-                }
-
-                let is_idle = service.is_stopped || service.replicas > 0 && !has_run;
-                if !is_idle {
-                    let is_ready = spec.instances.values().any(|instance| instance.active);
-                    let has_exited = has_completed || spec.error.is_some() && !is_ready;
-                    let is_replaced = matches!(change, ProjectChange::Restart(_))
-                        && !service.is_job
-                        && !has_completed;
-                    let restarts = service.replicas > 0 && (is_replaced || is_named && has_exited);
-                    if restarts {
-                        service.restart = number;
-                    }
-                    return Ok(restarts);
-                }
-                service.is_stopped = false;
-            }
+        if is_stopped && let Some(parent) = &service.policies.pre_start_of {
+            return Err(AdmissionError::Conflict(format!(
+                "the pre_start steps of {parent} have not finished\n\
+                 cancel the deployment: conduct rollout abort"
+            )));
         }
 
-        if service.change == ServiceChange::Keep {
-            service.change = ServiceChange::Scale;
+        // A first deployment has nothing to roll back to, so it can be stopped at any time.
+        let state = self.view.deployments.get(self.project).filter(|state| state.has_served);
+        let is_updating = state.is_some_and(|state| {
+            state.specs.get(&service.spec).is_none_or(|planned| planned.progress != Progress::Done)
+        });
+        if is_stopped
+            && is_updating
+            && matches!(before.change, ServiceChange::Create | ServiceChange::Replace)
+        {
+            return Err(AdmissionError::InProgress(format!(
+                "a new version of {name} is being deployed\n\
+                 wait for it, or cancel the deployment: conduct rollout abort"
+            )));
         }
-        Ok(true)
+        Ok(())
+    }
+
+    /// Rejects an operation that would start a service whose `pre_start` steps have failed.
+    fn check_pre_start(&self, name: &str, service: &ProjectService) -> Result<(), AdmissionError> {
+        let mut services = self.release.services.values();
+        let has_steps = services.any(|step| step.policies.pre_start_of.as_deref() == Some(name));
+        let proven = self.history.definitions().next().and_then(|(_, old)| old.services.get(name));
+        if has_steps
+            && self.unfinished().is_none()
+            && service.scale() > 0
+            && proven.is_none_or(|proven| proven.spec != service.spec)
+            && self.view.specs[&service.spec].scale() == 0
+        {
+            return Err(AdmissionError::Conflict(format!(
+                "{name} has pre_start steps, and its deployment has failed\nretry it: conduct up"
+            )));
+        }
+        Ok(())
     }
 
     fn check_scalable(
@@ -273,7 +303,7 @@ impl View {
         service: &ProjectService,
         replicas: u32,
     ) -> Result<(), AdmissionError> {
-        let descriptor = self.require_descriptor(service.spec)?;
+        let descriptor = self.view.require_descriptor(service.spec)?;
         let problem = if descriptor.placement.spread.is_global {
             format!(
                 "{name} is a global service, with one instance on each node\nuse conduct stop or conduct start"

@@ -6,10 +6,7 @@
 //! a cron job from running new code before its migration.
 
 use conduct_model::{ProjectName, RateLimit, SortedMap, WallTime, display_name, service_spec_name};
-use conduct_scheduler::{
-    Autoscaling, DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule,
-    ScheduleControl, ServiceChange,
-};
+use conduct_scheduler::{Autoscaling, DeploymentResult, Release, Schedule, ScheduleControl};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ProjectPolicies {
@@ -71,86 +68,5 @@ impl ProjectPolicies {
             policies.schedules.insert(display_name(project.as_str(), name), schedule);
         }
         policies
-    }
-}
-
-/// Checks the policies of the release that follows `current`, and adjusts its services to them.
-pub(crate) fn admit(release: &mut Release, current: Option<&Release>) -> Result<(), String> {
-    let scheduled = release.services.values().filter(|service| service.policies.schedule.is_some());
-    if scheduled.count() > Schedule::COUNT_MAX {
-        return Err(format!("a project can have at most {} cron jobs", Schedule::COUNT_MAX));
-    }
-    if !release.kind.changes_definition() {
-        return Ok(());
-    }
-
-    let previous = |name: &String| current.and_then(|current| current.services.get(name));
-    let replaced = release.services.iter().filter(|(name, service)| {
-        !service.is_kept && previous(name).is_some_and(|before| before.spec != service.spec)
-    });
-    let replaced = Vec::from_iter(replaced.map(|(name, _)| name.clone()));
-
-    for (name, service) in &mut release.services {
-        match (&service.policies.pre_start_of, release.kind) {
-            (Some(_), ReleaseKind::Rollback(_)) if !service.is_kept => service.replicas = 0,
-            (Some(parent), ReleaseKind::Deploy) if replaced.contains(parent) => {
-                return Err(format!(
-                    "{parent} has pre_start steps, which would not run with the new version\n\
-                     change the Compose file, and run: conduct up"
-                ));
-            }
-            (Some(parent), ReleaseKind::Files)
-                if replaced.contains(parent) && service.change == ServiceChange::Keep =>
-            {
-                service.restart = release.number;
-                service.recreate =
-                    Some(Recreate { release_number: release.number, renews_volumes: true });
-                service.change = ServiceChange::Retry;
-            }
-            // A step that a rollback skipped waits for the next version of its service.
-            (Some(parent), ReleaseKind::Files)
-                if !replaced.contains(parent)
-                    && previous(name).is_some_and(|before| {
-                        (before.spec, before.replicas) == (service.spec, 0)
-                    }) =>
-            {
-                service.replicas = 0;
-                service.change = ServiceChange::Keep;
-            }
-            _ => {}
-        }
-        if !service.is_kept {
-            adjust_service(service, previous(name));
-        }
-    }
-    Ok(())
-}
-
-fn adjust_service(service: &mut ProjectService, previous: Option<&ProjectService>) {
-    let is_scheduled = service.policies.schedule.is_some();
-    if is_scheduled {
-        service.replicas = 0;
-        service.is_job = false;
-    }
-    let Some(previous) = previous else { return };
-
-    if is_scheduled {
-        service.change = if previous.spec != service.spec {
-            ServiceChange::Replace
-        } else if previous.is_stopped != service.is_stopped {
-            ServiceChange::Update
-        } else {
-            ServiceChange::Keep
-        };
-    }
-    // A different replica count would override the autoscaler's decision.
-    if service.policies.autoscaling.is_some() && service.scale() > 0 && previous.scale() > 0 {
-        service.replicas = previous.replicas;
-        if service.change == ServiceChange::Scale {
-            service.change = ServiceChange::Keep;
-        }
-    }
-    if service.change == ServiceChange::Keep && service.policies != previous.policies {
-        service.change = ServiceChange::Update;
     }
 }

@@ -45,7 +45,7 @@ impl Node {
                     self.remove_schedule_controls(project);
                 }
             }
-            ProjectWrite::Reject(request) => {
+            ProjectWrite::Discard(request) => {
                 self.remove_object::<Release>(&rollout_name(project, request));
             }
             ProjectWrite::Verdict(request, verdict) => {
@@ -60,7 +60,7 @@ impl Node {
     /// unless a later release needs them again.
     fn remove_claims(&mut self, project: &ProjectName, down: RequestId) {
         let cluster = &self.shared.cluster;
-        if cluster.objects.releases(project).0.keys().last().is_some_and(|id| id.request != down) {
+        if cluster.objects.releases(project).0.keys().last().is_some_and(|id| id.record != down) {
             return;
         }
 
@@ -82,7 +82,7 @@ impl Node {
         let requests = cluster.requests(project, |_| false);
         for id in requests.step_commands.into_keys() {
             if !running.contains(&id)
-                && requests.project.releases.keys().all(|release| release.request != id)
+                && requests.project.releases.keys().all(|release| release.record != id)
             {
                 self.remove_object::<RolloutCommand>(&rollout_name(project, id));
             }
@@ -164,7 +164,7 @@ impl Node {
 
         unused.into_iter().for_each(|spec| self.unload_unconfirmed(spec));
         for id in prunable {
-            self.remove_object::<Release>(&rollout_name(project, id.request));
+            self.remove_object::<Release>(&rollout_name(project, id.record));
         }
     }
 }

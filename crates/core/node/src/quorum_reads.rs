@@ -38,6 +38,8 @@ pub(crate) enum Reader {
     /// the version of its assignment that the read follows.
     Owner(ProjectName, Version),
     Claim(RequestId),
+    /// The owner needs the specs and secrets that an edit refers to.
+    Edit(RequestId),
     /// An unload removes only the loads that its node knows.
     Unload(ClientHandle, RequestId, SpecId),
     /// This voter is catching up on all writes, which it must do before a change to the voter set
@@ -138,7 +140,8 @@ impl QuorumReads {
                         shared.step_scheduler(SchedulerInput::QuorumRead { project, version });
                     }
                     Reader::Claim(id) if is_done => shared.work.push_back(Work::Claim(*id)),
-                    Reader::Owner(..) | Reader::Claim(_) => {}
+                    Reader::Edit(id) if is_done => shared.work.push_back(Work::Edit(*id)),
+                    Reader::Owner(..) | Reader::Claim(_) | Reader::Edit(_) => {}
                     Reader::Voter(epoch) => {
                         shared.persistence.after_writes(AfterWrite::Synced(*epoch));
                     }

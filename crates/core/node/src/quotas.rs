@@ -6,10 +6,10 @@
 
 use conduct_membership::Status;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{ProjectName, SortedMap, SortedSet, SpecId, VolumeId, previews};
+use conduct_model::{ProjectName, ServiceChange, SortedMap, SortedSet, SpecId, VolumeId, previews};
 use conduct_scheduler::{
     Amounts, DeploymentStage, Excess, ProjectService, Quota, Release, ReleaseKind, RolloutRequest,
-    Schedule, ServiceChange, competes, covers,
+    Schedule, competes, covers,
 };
 
 use crate::cluster::{Object, ReleaseHistory, RolloutHistoryEntry, Secret};

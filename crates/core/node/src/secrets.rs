@@ -27,7 +27,7 @@ impl Objects {
         {
             return current;
         }
-        releases.get(&release_id)?.secrets.get(&id.name).copied().or(current)
+        releases.get(&release_id)?.staged_secrets().get(&id.name).copied().or(current)
     }
 
     /// Returns the current or a retained version of a secret.
@@ -50,7 +50,7 @@ impl Objects {
             .take_while(|release| !is_concluded(release))
             .skip_while(|release| release.finished.is_some());
         let mut staged: SortedMap<_, SortedSet<_>> = SortedMap::new();
-        for (name, version) in open.flat_map(|release| release.secrets) {
+        for (name, version) in open.flat_map(|release| release.staged_secrets()) {
             let id = SecretId { project: project.clone(), name };
             if self.secret_version(&id, None) != Some(version) {
                 staged.entry(id.name).or_default().insert(version);

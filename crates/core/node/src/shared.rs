@@ -58,6 +58,8 @@ pub(crate) enum Work {
     /// Resume the given request to reserve names or a subnet. The quorum read or write that it was
     /// waiting for has completed.
     Claim(RequestId),
+    /// The quorum read for an edit has completed.
+    Edit(RequestId),
     /// The quorum read that precedes an unload has completed.
     Unload(ClientHandle, RequestId, SpecId),
 }

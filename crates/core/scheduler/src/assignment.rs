@@ -164,8 +164,8 @@ pub struct Recreate {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Deployment {
     pub release: ReleaseId,
-    /// The latest releases that were accepted before `release`, oldest first.
-    pub earlier: Vec<RequestId>,
+    /// The records and results of the latest releases before `release`, oldest first.
+    pub earlier: Vec<(RequestId, DeploymentResult)>,
     pub stage: DeploymentStage,
     pub specs: SortedMap<SpecId, PlannedSpec>,
     /// Whether the deployment's secret versions become the current ones. Set when it finishes
@@ -302,6 +302,17 @@ pub struct PlannedSpec {
     pub progress: Progress,
     /// Number of failed attempts to roll back to this spec.
     pub failed_rollbacks: u8,
+    pub job: Option<StartedJob>,
+}
+
+/// A job, such as a migration, that deployments must not interrupt while it runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StartedJob {
+    /// Number of the release that started the job.
+    pub release: u64,
+    pub timeout: TimeSpan,
+    /// Whether the job has timed out or was aborted, so that deployments may stop it.
+    pub is_abandoned: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -948,7 +959,7 @@ impl Requirements {
 }
 
 impl Deployment {
-    pub(crate) const EARLIER_MAX: usize = 8;
+    pub(crate) const EARLIER_MAX: usize = 3;
     /// Maximum number of services that are rolled out in parallel.
     pub(crate) const ACTIVE_STEPS_MAX: usize = 16;
     /// Number of finished rollouts that are kept when another one starts.
@@ -975,9 +986,16 @@ impl Deployment {
         self.steps.iter().filter(|step| step.result.is_none())
     }
 
-    /// Returns whether the owner has recently accepted a release.
-    pub fn has_accepted(&self, release: RequestId) -> bool {
-        self.release.request == release || self.earlier.contains(&release)
+    pub const fn is_rolling_back(&self) -> bool {
+        matches!(self.stage, DeploymentStage::RollingBack(_))
+    }
+
+    /// Returns the result of a recent release, or `None` if it is unfinished or unknown.
+    pub(crate) fn result_of(&self, id: ReleaseId) -> Option<&DeploymentResult> {
+        match &self.stage {
+            DeploymentStage::Ended(result) if id == self.release => Some(result),
+            _ => self.earlier.iter().find(|(record, _)| *record == id.record).map(|entry| &entry.1),
+        }
     }
 
     /// Estimates the encoded size of the deployment state, in slots. One slot is the space that one
@@ -985,7 +1003,7 @@ impl Deployment {
     /// slots, or eight while it is in progress.
     fn size_in_slots(&self) -> usize {
         (self.specs.len() + self.previous_replicas.len()).div_ceil(2)
-            + 4 * (self.steps.len() + self.active_steps().count() + 1)
+            + 4 * (self.steps.len() + self.active_steps().count() + self.earlier.len() + 1)
     }
 }
 
@@ -1037,7 +1055,16 @@ impl PlannedSpec {
             recreate: None,
             progress: Progress::Waiting,
             failed_rollbacks: 0,
+            job: None,
         }
+    }
+
+    /// Lets deployments stop the running job, and keeps a rollback from continuing it.
+    pub(crate) const fn abandon_job(&mut self) {
+        if let Some(job) = &mut self.job {
+            job.is_abandoned = true;
+        }
+        self.previous_scale = 0;
     }
 
     /// Returns whether the deployment's replica count still applies. It applies until a client
@@ -1406,6 +1433,28 @@ impl Assignment {
     /// See [`PlannedSpec::secrets_release`].
     pub fn secrets_release(&self, spec: SpecId) -> Option<ReleaseId> {
         self.deployment.as_ref()?.specs.get(&spec)?.secrets_release
+    }
+
+    /// Returns the jobs that deployments have started, and that are still running.
+    pub fn running_jobs(&self) -> impl Iterator<Item = (SpecId, StartedJob)> {
+        let has_started = |assigned: &AssignedInstance| {
+            matches!(assigned.phase, Phase::HoldsGate | Phase::Overdue | Phase::Running)
+        };
+        let planned = self.deployment.iter().flat_map(|deployment| &deployment.specs);
+        planned.filter_map(move |(spec, planned)| {
+            let job = planned.job.filter(|job| !job.is_abandoned)?;
+            self.specs.get(spec)?.instances().any(has_started).then_some((*spec, job))
+        })
+    }
+
+    /// Returns a running job that must finish before the deployment or its rollback can proceed.
+    pub fn awaited_job(&self) -> Option<(SpecId, StartedJob)> {
+        let deployment = self.deployment.as_ref()?;
+        self.running_jobs().find(|(_, job)| match deployment.stage {
+            DeploymentStage::Applying => job.release != deployment.release.number,
+            DeploymentStage::RollingBack(_) => true,
+            DeploymentStage::Ended(_) => false,
+        })
     }
 
     /// Returns whether a rollout of `service` is in progress.

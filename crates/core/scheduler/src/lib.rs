@@ -50,9 +50,9 @@ pub use assignment::{
     DeploymentFailure, DeploymentResult, DeploymentStage, DeploymentStep, DesiredSpec,
     DesiredState, Epoch, Location, Operation, OperationKind, Phase, PlannedSpec, Progress,
     Recreate, ReleaseId, Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run,
-    RunState, Runs, ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StopReason,
-    Switchover, Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure, VolumeFilter,
-    VolumeReplica, Watch,
+    RunState, Runs, ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StartedJob,
+    StopReason, Switchover, Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure,
+    VolumeFilter, VolumeReplica, Watch,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{
@@ -69,8 +69,7 @@ pub use quotas::{Amounts, Excess, Measure, Quota, competes, covers, matches};
 pub use requests::{
     Autoscaling, CronPolicy, LoadSample, Policies, ProjectRequests, ProjectService, ProjectWrite,
     Release, ReleaseKind, Requests, RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests,
-    Schedule, ScheduleControl, ServiceChange, VolumeAction, VolumeRequest, VolumeRequests,
-    WatchRequest,
+    Schedule, ScheduleControl, VolumeAction, VolumeRequest, VolumeRequests, WatchRequest,
 };
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
 pub use volume_access::current_epochs;

@@ -111,9 +111,18 @@ impl Reconciler {
         self.orders.handle_confirmed(&mut self.slots, version);
     }
 
-    /// Returns whether a quorum has confirmed at least one of this owner's decisions.
-    pub(crate) const fn is_confirmed(&self) -> bool {
-        self.orders.confirmed.is_some()
+    /// Returns the latest of this owner's decisions that a quorum has confirmed.
+    pub(crate) const fn confirmed(&self) -> Option<Version> {
+        self.orders.confirmed
+    }
+
+    /// Returns the version of the assignment that includes all decisions so far.
+    pub(crate) const fn latest_version(&self) -> Version {
+        if self.slots.has_changed { self.slots.next_version } else { self.slots.assignment.version }
+    }
+
+    pub(crate) fn accepts_release(&self) -> bool {
+        self.slots.skipped.is_empty() && !self.controllers.delay_release(&self.slots)
     }
 
     /// Returns whether the project's scheduling is blocked until the cluster changes, for example

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use conduct_model::{
-    LogRetention, NodeKey, RateLimit, RequestId, RolloutPlan, SecretName, SortedMap, SortedSet,
-    SpecId, TimeSpan, VolumeEpoch, VolumeName, WallTime,
+    LogRetention, NodeKey, RateLimit, RequestId, RolloutPlan, SecretName, ServiceChange, SortedMap,
+    SortedSet, SpecId, TimeSpan, VolumeEpoch, VolumeName, WallTime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,22 +31,24 @@ pub struct Requests {
 
 // Projects.
 
-/// A deployment request that describes the desired state of a whole project. Retained as part of
-/// the project's history.
+/// One version of a whole project. Only the project's owner writes it, and afterward adds nothing but
+/// `finished` and `verdict`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Release {
     /// Release number, starting at 1. A higher number supersedes a lower one.
     pub number: u64,
+    /// The client's request that created the release.
+    pub request: RequestId,
     pub kind: ReleaseKind,
-    /// The unfinished release whose remaining work this one includes.
-    pub inherits: Option<ReleaseId>,
-    /// False if the release, including any inherited work, only scales, stops, starts or restarts
-    /// services.
+    /// False if the release only scales, stops, starts or restarts services, and continues no
+    /// deployment that does more.
     pub changes_definition: bool,
+    /// Whether the release deploys new code or settings, as opposed to returning to earlier ones.
+    pub is_monitored: bool,
     pub services: SortedMap<String, ProjectService>,
     /// Services to remove from the project.
     pub removed: SortedSet<String>,
-    /// Target version of each secret declared in the project files.
+    /// The version of every secret that the project files declare.
     pub secrets: SortedMap<SecretName, RequestId>,
     /// Secrets whose value this deployment changes.
     pub changed_secrets: Vec<SecretName>,
@@ -65,7 +67,7 @@ pub struct Release {
     pub finished: Option<(WallTime, DeploymentResult)>,
     /// When monitoring of the deployed release finished, and its result.
     pub verdict: Option<(WallTime, Verdict)>,
-    /// For an automatic rollback, the number of the release that failed monitoring.
+    /// The release that failed monitoring, if this one rolls it back or continues that rollback.
     pub reverts: Option<u64>,
     /// Distinguishes the project from a purged one with the same name. Each release inherits it.
     pub project_created_at: Option<WallTime>,
@@ -111,12 +113,14 @@ impl ReleaseKind {
 pub struct ProjectService {
     pub spec: SpecId,
     pub replicas: u32,
+    /// The count in the project files, to which a rollback returns.
+    pub declared_replicas: u32,
     /// Whether `replicas` was set by scaling the service, and not by the project files.
     pub is_scaled_manually: bool,
     /// A stopped service has no instances, but keeps `replicas` for its next start.
     pub is_stopped: bool,
     /// Number of the release that asked to restart the service or rerun the job, or 0. A release
-    /// that inherits the request does not repeat it.
+    /// that continues the deployment does not repeat it.
     pub restart: u64,
     pub recreate: Option<Recreate>,
     /// Whether the service is a job that must complete before its dependents start.
@@ -125,6 +129,8 @@ pub struct ProjectService {
     /// record the service's state at the time of the deployment.
     pub is_kept: bool,
     pub plan: RolloutPlan,
+    /// Whether the deployment uses the canary or blue-green plan in `policies`.
+    pub is_staged: bool,
     pub image: Option<String>,
     /// How the service differs from the previous release.
     pub change: ServiceChange,
@@ -138,6 +144,25 @@ impl ProjectService {
     /// Returns the number of instances that the release asks for.
     pub const fn scale(&self) -> u32 {
         if self.is_stopped { 0 } else { self.replicas }
+    }
+
+    pub const fn scale_manually(&mut self, replicas: u32) {
+        self.replicas = replicas;
+        self.is_scaled_manually = true;
+    }
+
+    /// Returns the service as a release lists it that has nothing to do for it.
+    #[must_use]
+    pub fn unchanged(&self) -> ProjectService {
+        ProjectService {
+            restart: 0,
+            recreate: None,
+            is_kept: true,
+            is_staged: false,
+            change: ServiceChange::Keep,
+            changes: Vec::new(),
+            ..self.clone()
+        }
     }
 }
 
@@ -155,18 +180,6 @@ pub struct Policies {
     pub pre_start_of: Option<String>,
     /// The log retention that the project declared when this service was deployed.
     pub logs: Option<LogRetention>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum ServiceChange {
-    Create,
-    Replace,
-    Scale,
-    Retry,
-    /// Only the policies change.
-    Update,
-    #[default]
-    Keep,
 }
 
 /// The replicated records that the owner needs to deploy one project.
@@ -213,8 +226,8 @@ pub enum ProjectWrite {
     /// Make the given version of the secret the current one.
     Secret(SecretName, RequestId),
     Result(RequestId, DeploymentResult),
-    /// Delete a release that the owner did not accept.
-    Reject(RequestId),
+    /// Delete a release that an earlier owner stored, but did not get a quorum for.
+    Discard(RequestId),
     /// Prune records and specs that have dropped out of the project's deployment history.
     Prune,
     Verdict(RequestId, Verdict),
@@ -226,6 +239,39 @@ impl Release {
     /// Default for [`ProjectService::monitor`].
     pub const MONITOR: TimeSpan = TimeSpan::secs(120);
     pub const DEADLINE: TimeSpan = TimeSpan::secs(300);
+
+    /// Creates a release without services.
+    pub fn empty(number: u64, request: RequestId, by: String, at: WallTime) -> Release {
+        Release {
+            number,
+            request,
+            kind: ReleaseKind::Down,
+            changes_definition: false,
+            is_monitored: false,
+            services: SortedMap::new(),
+            removed: SortedSet::new(),
+            secrets: SortedMap::new(),
+            changed_secrets: Vec::new(),
+            rolls_back: false,
+            deadline: Release::DEADLINE,
+            by,
+            at,
+            commit: None,
+            env_files: Vec::new(),
+            stop_timeouts: SortedMap::new(),
+            finished: None,
+            verdict: None,
+            reverts: None,
+            project_created_at: None,
+        }
+    }
+
+    /// Returns the secret versions that the deployment switches to.
+    pub fn staged_secrets(&self) -> SortedMap<SecretName, RequestId> {
+        let mut secrets = self.secrets.clone();
+        secrets.retain(|name, _| self.changed_secrets.contains(name));
+        secrets
+    }
 
     /// Returns whether the release was neither rolled back nor superseded before it finished.
     pub const fn is_in_effect(&self) -> bool {

@@ -10,7 +10,7 @@ use conduct_model::{
     NodeKey, ProjectName, SortedMap, SortedSet, SpecId, Time, TimeSpan, Voters, WallTime,
 };
 
-use crate::assignment::{Assignment, DesiredState, Epoch, Version};
+use crate::assignment::{Assignment, DesiredState, Epoch, ReleaseId, Version};
 use crate::cluster_view::{
     ClusterView, NodeStatus, Offer, ReportedInstance, RoleMatching, Update, Updates,
 };
@@ -54,6 +54,8 @@ pub enum SchedulerInput {
     Desired { project: ProjectName, desired: DesiredState },
     /// A project's pending operator requests. Only voters need them.
     Requests { project: ProjectName, requests: Requests },
+    /// The owner is about to store a release. Requires [`Scheduler::accepts_release`].
+    Release { project: ProjectName, id: ReleaseId },
     /// The latest time at which a cron schedule became due. Only the node that schedules the
     /// project acts on this input.
     Due { project: ProjectName, name: String, at: WallTime, is_late: bool },
@@ -231,6 +233,23 @@ impl Scheduler {
         self.owned.contains_key(project)
     }
 
+    /// Returns whether this node owns `project`, and has recorded the results of all releases but the
+    /// one in progress.
+    pub fn accepts_release(&self, project: &ProjectName) -> bool {
+        self.owned.get(project).is_some_and(Reconciler::accepts_release)
+    }
+
+    /// Returns the version of an owned project's assignment that includes all decisions so far.
+    pub fn latest_version(&self, project: &ProjectName) -> Option<Version> {
+        self.owned.get(project).map(Reconciler::latest_version)
+    }
+
+    /// Returns whether a quorum has stored a version that this owner has proposed.
+    pub fn has_committed(&self, project: &ProjectName, version: Version) -> bool {
+        let confirmed = self.owned.get(project).and_then(Reconciler::confirmed);
+        confirmed.is_some_and(|confirmed| confirmed.epoch == version.epoch && confirmed >= version)
+    }
+
     /// Returns the cluster view shared by this node's reconcilers.
     pub const fn cluster(&self) -> &ClusterView {
         &self.cluster
@@ -311,6 +330,12 @@ impl Scheduler {
                     owner.notify(&Notification::QuorumRead(version));
                 });
             }
+            SchedulerInput::Release { project, id } => {
+                if let Some(owner) = self.owned.get_mut(&project) {
+                    owner.notify(&Notification::Release(id));
+                }
+                return;
+            }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Skipped(specs) => return self.handle_skipped(specs),
             SchedulerInput::Barred { project, barred } => {
@@ -363,7 +388,8 @@ impl Scheduler {
 
         // New voters learn about an owner from its first confirmed decision. Without one, they
         // could still confirm writes from the previous owner.
-        let unconfirmed = self.owned.iter().filter(|(_, owner)| is_new && !owner.is_confirmed());
+        let unconfirmed =
+            self.owned.iter().filter(|(_, owner)| is_new && owner.confirmed().is_none());
         for project in unconfirmed.map(|(project, _)| project.clone()).collect::<Vec<_>>() {
             let changes = self.elections.claim_again(self.now, &project);
             self.apply_election_effects(changes);
@@ -559,10 +585,12 @@ impl Scheduler {
         let mut desired = self.desired.get(project).into_iter().flat_map(DesiredState::values);
         let owned = self.owned.get(project).map(Reconciler::assignment);
         let requests = self.requests.get(project);
-        let needs_owner = desired.any(|desired| desired.scale > 0)
+        // Only an owner can create a release, so a project has one from its first upload.
+        let needs_owner = desired
+            .any(|spec| spec.scale > 0 || spec.requirements.service().is_some())
             || requests.is_some_and(|requests| {
                 !requests.rollouts.is_empty()
-                    || !requests.project.releases.is_empty()
+                    || requests.project.has_history
                     || !requests.schedules.is_empty()
                     || requests.volumes.values().any(|(_, request)| request.based_on.is_none())
             })

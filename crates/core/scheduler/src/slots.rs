@@ -295,9 +295,11 @@ impl Slots {
 
     /// Returns whether `spec` is exclusive, meaning that it must never run more instances than
     /// requested. The settings of an unloaded spec are no longer known, so it counts as exclusive
-    /// to be safe.
+    /// to be safe. So does a job of a deployment, whose next run must not overlap with it.
     pub(crate) fn is_exclusive(&self, spec: SpecId) -> bool {
+        let planned = self.assignment.deployment.as_ref().and_then(|state| state.specs.get(&spec));
         self.desired.get(&spec).is_none_or(|desired| desired.requirements.exclusive)
+            || planned.is_some_and(|planned| planned.job.is_some())
     }
 
     pub(crate) fn restart_policy(&self, spec: SpecId) -> Restart {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use conduct_model::runtime::Descriptor;
-use conduct_model::{Digest, InstanceId, SpecId};
+use conduct_model::{Digest, InstanceId, RequestId, SpecId};
 use conduct_node::{
     ClientHandle, Command, CommandRejection, Event, EventKind, Input, Load, Node, Reply,
 };
@@ -280,6 +280,15 @@ impl World {
         let request = conduct_node::Request { client, id, command };
         self.schedule_input(node, delay, Input::Request(request));
         client
+    }
+
+    /// Like [`World::send_change`], but with the given request ID.
+    pub fn send_request_once(&mut self, node: usize, id: RequestId, command: Command) {
+        self.record_disruption(node);
+        self.record_clock_skew();
+        let client = self.clients.wait(node, ClientKind::OneShot);
+        let request = conduct_node::Request { client, id, command };
+        self.schedule_input(node, SimTime::ZERO, Input::Request(request));
     }
 
     /// Sends a local report, such as a measurement, from the simulated daemon to its node state

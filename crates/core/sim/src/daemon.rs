@@ -355,12 +355,8 @@ impl World {
             event.kind = EventKind::Noted { what: String::new() };
         }
 
-        if let EventKind::Scheduling(conduct_node::Decision::Deployment {
-            rollback_to: Some(_),
-            ..
-        }) = &event.kind
-        {
-            self.record_automatic_rollbacks(node);
+        if let EventKind::Scheduling(conduct_node::Decision::Deployment { .. }) = &event.kind {
+            self.record_releases(node);
         }
         self.emit(node, &Fact::Published(&event));
         self.notify_clients(node, &event);

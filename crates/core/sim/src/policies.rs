@@ -5,11 +5,12 @@ use conduct_model::{
     OnQuarantine, ProjectName, RequestId, Restart, ServiceInfo, SortedMap, SpecId, TimeSpan,
     Traffic, WallTime,
 };
-use conduct_node::{Autoscaling, Command, CronPolicy, Policies, View, rollout_name};
+use conduct_node::{Autoscaling, Command, CronPolicy, Policies, ProjectChange, View};
 
 use crate::history::{Request, descriptor};
 use crate::instance::{Behavior, ExitKind};
 use crate::machine::EPOCH_MILLIS;
+use crate::projects::operator_edit;
 use crate::time::{SimRng, millis, secs};
 use crate::world::World;
 
@@ -53,10 +54,7 @@ impl World {
         request.secrets.clear();
         request.services.get_mut(&name)?.policies = policies;
 
-        let release = self.view(node)?.admit_release(&project, request).ok()?;
-        let id = self.clients.random_request_id();
-        self.send_change(node, Command::set(&rollout_name(&project, id), &release));
-        Some(id)
+        self.submit_edit(node, project, operator_edit(ProjectChange::Up(Box::new(request))))
     }
 
     /// Returns the true wall time, unaffected by any machine's skew.

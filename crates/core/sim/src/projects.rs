@@ -7,8 +7,8 @@ use conduct_model::{
     SortedSet, SpecId, TimeSpan, WallTime,
 };
 use conduct_node::{
-    Command, DeploymentResult, DeploymentStage, ProjectChange, ProjectService, ReleaseKind,
-    ReleaseRequest, Secret, ServiceChange, View, rollout_name,
+    Command, Definition, DeploymentResult, Edit, ProjectChange, ProjectService, Release, ReleaseId,
+    Secret, ServiceChange, View,
 };
 
 use crate::bugs::Bug;
@@ -39,22 +39,23 @@ pub(crate) fn secret() -> SecretId {
     format!("{PROJECT}/password").parse().expect("valid name")
 }
 
-/// Returns whether a node's history agrees with the owner's progress, which the API ensures with a
-/// quorum read, and no failed deployment has left the project partly deployed.
-fn has_consistent_spec(view: &View) -> bool {
+pub fn operator_edit(change: ProjectChange) -> Edit {
+    Edit {
+        change,
+        stop_timeout: None,
+        by: "operator".to_owned(),
+        at: WallTime::default(),
+        checked_specs: Vec::new(),
+    }
+}
+
+/// Returns whether no failed deployment has left the project partly deployed.
+fn is_fully_deployed(view: &View) -> bool {
     let releases = view.objects.releases(&project_name());
-    let Some(state) = view.deployments.get(&project_name()) else { return false };
-    let is_known = releases.0.range(state.release..).all(|(id, release)| {
-        release.finished.is_none()
-            || *id == state.release && matches!(state.stage, DeploymentStage::Ended(_))
-    });
-    let definition =
-        releases.0.values().rfind(|release| release.changes_definition && release.is_in_effect());
-    is_known
-        && releases.0.contains_key(&state.release)
-        && definition.is_some_and(|release| {
-            !matches!(release.finished, Some((_, DeploymentResult::Failed(_))))
-        })
+    let mut definitions = releases.0.values().filter(|release| release.changes_definition);
+    definitions
+        .rfind(|release| release.is_in_effect())
+        .is_some_and(|release| !matches!(release.finished, Some((_, DeploymentResult::Failed(_)))))
 }
 
 impl World {
@@ -114,13 +115,15 @@ impl World {
         &self,
         specs: &SortedMap<&str, (SpecId, u32)>,
         version: RequestId,
-    ) -> ReleaseRequest {
+    ) -> Definition {
         let service = |(name, &(spec, replicas)): (&&str, &(SpecId, u32))| {
             let service = ProjectService {
                 policies: conduct_node::Policies::default(),
                 monitor: TimeSpan::ZERO,
                 spec,
                 replicas,
+                declared_replicas: replicas,
+                is_staged: false,
                 is_job: *name == JOB,
                 is_kept: false,
                 is_scaled_manually: false,
@@ -139,62 +142,69 @@ impl World {
             (name.to_string(), service)
         };
 
-        ReleaseRequest {
-            kind: if specs.is_empty() { ReleaseKind::Purge } else { ReleaseKind::Files },
+        Definition {
             services: specs.iter().map(service).collect(),
             retained_services: Some(SortedSet::new()),
             secrets: specs.keys().take(1).map(|_| (secret().name, version)).collect(),
             rolls_back: true,
             deadline: DEADLINE,
-            by: "operator".to_owned(),
-            at: WallTime::default(),
             commit: None,
             env_files: None,
-            stop_timeout: None,
         }
     }
 
-    /// Submits a deployment and returns its ID, or `None` if the node does not admit it.
-    pub fn apply(&mut self, node: usize, request: ReleaseRequest) -> Option<RequestId> {
+    /// Submits a deployment and returns its request ID, or `None` if the node does not admit it.
+    pub fn apply(&mut self, node: usize, mut definition: Definition) -> Option<RequestId> {
         let view = self.view(node)?;
         let stored_secret = |version: &RequestId| {
             view.objects.get::<Secret>(&Secret::versioned_name(&secret(), *version))
         };
-        request.secrets.values().try_for_each(|version| stored_secret(version).map(drop))?;
+        definition.secrets.values().try_for_each(|version| stored_secret(version).map(drop))?;
 
-        let mut release = view.admit_release(&project_name(), request).ok()?;
-        let id = self.clients.random_request_id();
-        let mut recorded = release.clone();
-        if self.bugs.has(Bug::RepeatedReleaseNumber) {
-            recorded.number = 1;
-        }
-        self.history.releases.push((id, recorded));
-        release.rolls_back &= !self.bugs.has(Bug::NoRollback);
-        self.send_change(node, Command::set(&rollout_name(&project_name(), id), &release));
-        Some(id)
+        definition.rolls_back &= !self.bugs.has(Bug::NoRollback);
+        self.change_project(node, &ProjectChange::Up(Box::new(definition)))
     }
 
-    /// Adds the releases that the owner `node` has written to those that clients have submitted.
-    pub(crate) fn record_automatic_rollbacks(&mut self, node: usize) {
+    /// Submits a change and returns its request ID, or `None` if the node does not admit it.
+    pub fn change_project(&mut self, node: usize, change: &ProjectChange) -> Option<RequestId> {
+        self.submit_edit(node, project_name(), operator_edit(change.clone()))
+    }
+
+    /// Checks an edit against what `node` knows, as the API does, and sends it without retries.
+    pub fn submit_edit(
+        &mut self,
+        node: usize,
+        project: ProjectName,
+        mut edit: Edit,
+    ) -> Option<RequestId> {
+        let request = self.clients.random_request_id();
+        let preview = self.view(node)?.edit(&project, request, &edit).ok()?;
+        edit.checked_specs = edit.change.started_specs(&preview);
+        self.send_request_once(node, request, Command::Edit { project, edit: Box::new(edit) });
+        Some(request)
+    }
+
+    /// Returns the release that `request` has created, preferring a node that knows its result.
+    pub fn release_of(&self, request: RequestId) -> Option<(ReleaseId, Release)> {
+        let views = (0..self.machines.len()).filter_map(|node| self.view(node));
+        let found = views.filter_map(|view| {
+            let history = view.objects.releases(&project_name());
+            history.find(request).map(|(id, release)| (*id, release.clone()))
+        });
+        found.max_by_key(|(_, release)| release.finished.is_some())
+    }
+
+    /// Records the releases that the owner `node` has written.
+    pub(crate) fn record_releases(&mut self, node: usize) {
         let Some(view) = self.view(node) else { return };
-        for (id, release) in view.objects.releases(&project_name()).0 {
-            if release.reverts.is_some()
-                && self.history.releases.iter().all(|known| known.0 != id.request)
-            {
-                self.history.releases.push((id.request, release));
+        for (id, mut release) in view.objects.releases(&project_name()).0 {
+            if self.history.releases.iter().all(|known| known.0 != id.record) {
+                if self.bugs.has(Bug::RepeatedReleaseNumber) {
+                    release.number = 1;
+                }
+                self.history.releases.push((id.record, release));
             }
         }
-    }
-
-    /// Submits a change to some services and returns its ID, or `None` if the node does not admit it.
-    pub fn change_project(&mut self, node: usize, change: &ProjectChange) -> Option<RequestId> {
-        let request = self.view(node)?.change_request(
-            &project_name(),
-            change,
-            "operator".to_owned(),
-            WallTime::default(),
-        );
-        self.apply(node, ReleaseRequest { deadline: DEADLINE, ..request.ok()? })
     }
 
     /// Makes a random change to the project through a random node, without waiting for earlier
@@ -207,22 +217,12 @@ impl World {
 
         match rng.below(22) {
             0 | 1 => {
-                if let Ok(request) = view.rollback_request(
-                    &project_name(),
-                    None,
-                    None,
-                    "operator".to_owned(),
-                    WallTime::default(),
-                ) {
-                    self.apply(node, request);
-                }
+                self.change_project(node, &ProjectChange::Rollback { service: None, to: None });
             }
             2 => {
-                let mut request = self.release_request(&SortedMap::new(), RequestId::from_u128(0));
-                if rng.below(2) == 0 {
-                    request.kind = ReleaseKind::Down;
-                }
-                self.apply(node, request);
+                let change =
+                    if rng.below(2) == 0 { ProjectChange::Down } else { ProjectChange::Purge };
+                self.change_project(node, &change);
             }
             3..10 => {
                 let service = ["api", "front", OPTIONAL][rng.below(3) as usize];
@@ -234,11 +234,11 @@ impl World {
                     3 => ProjectChange::Scale([(service.to_owned(), rng.below(4) as u32)].into()),
                     _ => {
                         let spec = self.publish_service(node, service, false);
-                        ProjectChange::Deploy([(service.to_owned(), spec)].into())
+                        ProjectChange::Deploy { service: service.to_owned(), spec, replaces: None }
                     }
                 };
                 self.schedule_fault_event(self.now + LOAD_TIME, move |world| {
-                    if world.view(node).is_some_and(|view| has_consistent_spec(&view)) {
+                    if world.view(node).is_some_and(|view| is_fully_deployed(&view)) {
                         world.change_project(node, &change);
                     }
                 });

@@ -23,7 +23,7 @@ use crate::yaml::{
 const KEYS: [(&str, &[&str]); 4] = [
     ("autoscale", &["cooldown", "cpu", "max", "min", "requests"]),
     ("rate_limit", &["per_client", "per_service"]),
-    ("rollout", &["interval", "manual", "steps", "sticky", "strategy"]),
+    ("rollout", &["interval", "manual", "max_p99", "steps", "sticky", "strategy"]),
     ("schedule", &["catch_up", "cron", "overlap", "retries", "time_zone", "timeout"]),
 ];
 
@@ -187,6 +187,7 @@ fn read_rollout(value: &Value) -> ComposeResult<RolloutPolicy> {
         interval_ms: millis(value, "interval")?,
         sticky: flag(value, "sticky")?.unwrap_or(false),
         manual: flag(value, "manual")?.unwrap_or(false),
+        max_p99_ms: millis(value, "max_p99")?,
     };
 
     let strategy = required(value, "strategy")?;
@@ -251,6 +252,7 @@ pub(crate) fn to_keys(policies: &ServicePolicies) -> serde_json::Value {
             "steps": policy.steps,
             "interval": duration(policy.interval_ms),
             "sticky": policy.sticky,
+            "max_p99": duration(policy.max_p99_ms),
             "manual": policy.manual,
         });
     }
@@ -352,6 +354,7 @@ mod tests {
             "{autoscale: {min: 2, max: 3, cpu: 70, requests: 0.5, cooldown: 0s}}",
             "{rate_limit: {per_client: 1/s, per_service: 9/h}, rollout: {strategy: blue-green}}",
             "{rollout: {strategy: canary, steps: [10], interval: 1m, sticky: true, manual: true}}",
+            "{rollout: {strategy: blue-green, max_p99: 500ms}}",
         ] {
             let policies = parse(block).unwrap();
             assert_ne!(policies, ServicePolicies::default());

@@ -442,6 +442,14 @@ pub struct Version {
     is_new: bool,
 }
 
+/// The value that a release gives a secret.
+pub enum TargetValue {
+    Current,
+    New(Vec<u8>),
+    /// A version that the cluster has kept.
+    Stored(RequestId),
+}
+
 /// Assigns a version to each secret of a deployment. A secret whose value is omitted or unchanged
 /// keeps its current version, and a value that a deployment in progress has staged keeps that one.
 pub fn plan_versions(
@@ -449,7 +457,7 @@ pub fn plan_versions(
     view: &View,
     client: &Client,
     project: &ProjectName,
-    values: SortedMap<SecretName, Option<Vec<u8>>>,
+    values: SortedMap<SecretName, TargetValue>,
 ) -> Result<Vec<Version>, ApiError> {
     let mut versions = Vec::new();
     let staged = view.objects.staged_secrets(project);
@@ -482,11 +490,14 @@ pub fn plan_versions(
             .iter()
             .map(|(version, _)| *version)
             .chain(pending.into_iter().flatten().copied());
-        let reused =
-            known.find(|version| value.as_deref().is_none_or(|value| has_value(*version, value)));
+        let reused = known.find(|version| match &value {
+            TargetValue::Current => true,
+            TargetValue::New(value) => has_value(*version, value),
+            TargetValue::Stored(stored) => version == stored,
+        });
         let version = match (value, reused) {
             (_, Some(version)) => version,
-            (Some(value), None) => {
+            (TargetValue::New(value), None) => {
                 host_access::check_secret(view, client, &id)?;
                 let version = random_id();
                 let changed_by = client.principal.name.clone();
@@ -495,7 +506,18 @@ pub fn plan_versions(
                 writes.extend(retain(version, &secret));
                 version
             }
-            (None, None) => {
+            (TargetValue::Stored(version), None) => {
+                host_access::check_secret(view, client, &id)?;
+                let stored = view.objects.secret_value(&id, version);
+                stored.and_then(|secret| key.decrypt(&id, &secret.encrypted)).ok_or_else(|| {
+                    ApiError::conflict(format!(
+                        "the cluster no longer has the value that the secret {id} had then\n\
+                         deploy the files of that release"
+                    ))
+                })?;
+                version
+            }
+            (TargetValue::Current, None) => {
                 return Err(ApiError::conflict(format!(
                     "the secret {id} has no value; deploy again"
                 )));
@@ -532,23 +554,6 @@ pub async fn store_versions(
         }
     }
     Ok(())
-}
-
-/// Returns the decrypted value that a secret had in an earlier release.
-pub fn retained_value(
-    app: &App,
-    view: &View,
-    id: &SecretId,
-    version: RequestId,
-) -> Result<Vec<u8>, ApiError> {
-    let key = app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?;
-    let retained = view.objects.get::<Secret>(&Secret::versioned_name(id, version));
-    retained.and_then(|secret| key.decrypt(id, &secret.encrypted)).ok_or_else(|| {
-        ApiError::conflict(format!(
-            "the cluster no longer has the value that the secret {id} had then\n\
-             deploy the files of that release"
-        ))
-    })
 }
 
 /// Rejects a spec that needs a secret that is neither stored in the cluster nor set by its

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use conduct_api::{ERROR_CODE_HEADER, ResolveSpecError};
 use conduct_model::NodeKey;
 use conduct_model::errors::with_causes;
-use conduct_node::CommandRejection;
+use conduct_node::{AdmissionError, CommandRejection};
 
 use crate::node::NodeGone;
 
@@ -90,11 +90,34 @@ impl From<ResolveSpecError> for ApiError {
     }
 }
 
+impl From<AdmissionError> for ApiError {
+    fn from(error: AdmissionError) -> ApiError {
+        match error {
+            AdmissionError::Malformed(text) => ApiError::malformed(text),
+            AdmissionError::Conflict(text) => ApiError::conflict(text),
+            AdmissionError::InProgress(text) => {
+                ApiError::new(StatusCode::CONFLICT, "rollout-running", text)
+            }
+            AdmissionError::Unchanged(text) => {
+                ApiError::new(StatusCode::CONFLICT, "unchanged", text)
+            }
+            AdmissionError::Outdated => {
+                ApiError::new(StatusCode::CONFLICT, "outdated", error.to_string())
+            }
+            AdmissionError::Ambiguous(reference, candidates) => {
+                ResolveSpecError::Ambiguous { reference, candidates }.into()
+            }
+        }
+    }
+}
+
 impl From<CommandRejection> for ApiError {
     fn from(rejection: CommandRejection) -> ApiError {
         use CommandRejection as R;
         use StatusCode as S;
         let (status, code) = match rejection {
+            R::Edit(error) => return error.into(),
+            R::NoOwner(_) => (S::SERVICE_UNAVAILABLE, "no-owner"),
             R::NotLoaded(_) | R::AffinityNotLoaded(_) => (S::NOT_FOUND, "unknown-spec"),
             R::StillRunning { .. } => (S::CONFLICT, "still-running"),
             R::ArchiveMissing(_) => (S::SERVICE_UNAVAILABLE, "archive-missing"),

@@ -14,6 +14,7 @@ declare namespace Api {
   type AuditResult = "done" | "rejected" | "unknown" | "damaged";
   type Autoscaling = { "id": string; "message": string; "policy": AutoscalingPolicy; "scale": number };
   type AutoscalingPolicy = { "cooldownMs": number | null; "cpuPercent": number | null; "max": number; "min": number; "requestsPerSecond": number | null };
+  type AwaitedJob = { "release": number; "service": string };
   type BackupDestination = { "kind": "directory"; "path": string } | { "accessKeyId": string; "kind": "s3"; "region": string | null; "secretAccessKey": string; "url": string };
   type BackupRequest = { "spec": string | null };
   type BackupResponse = { "isCurrent": boolean; "state": SavedState };
@@ -110,9 +111,9 @@ declare namespace Api {
   type Project = { "name": string; "owner": string | null; "preview": Preview | null; "releases": Array<ProjectRelease>; "services": Array<ProjectService> };
   type ProjectApply = { "commit": string | null; "deadlineMs": number | null; "envFiles": Array<string> | null; "generatedSecrets": Record<string, number>; "keep": Array<string> | null; "noRollback": boolean; "secrets": Record<string, string | null>; "services": Record<string, ServiceApply>; "stopTimeoutSeconds": number | null };
   type ProjectChange = { "action": "deploy"; "service": string; "specId": string } | { "action": "scale"; "replicas": Record<string, number> } | { "action": "stop"; "services": Array<string>; "stopTimeoutSeconds": number | null } | { "action": "start"; "services": Array<string> } | { "action": "restart"; "services": Array<string>; "stopTimeoutSeconds": number | null };
-  type ProjectRelease = { "by": string; "commit": string | null; "commitUrl": string | null; "endedAt": Timestamp | null; "envFiles": Array<string>; "failedSpecId": string | null; "failure": string | null; "id": string; "isFirst": boolean; "kind": ReleaseKind; "message": string; "monitoring": MonitoringState | null; "number": number; "removed": Array<string>; "reverts": number | null; "rollbackTo": number | null; "secrets": Array<string>; "services": Array<ReleaseService>; "startedAt": Timestamp; "state": ReleaseState };
-  type ProjectRollback = { "service": string | null; "to": number | null };
-  type ProjectService = { "dependsOn": Array<string>; "exitStatus": number | null; "hasAnonymousVolumes": boolean; "image": string | null; "isJob": boolean; "name": string; "policies": ServicePolicies; "problem": string | null; "ready": number; "replicaOf": string | null; "replicas": number; "restartsWith": Array<string>; "scale": number; "sidecars": Record<string, string>; "specId": string; "state": ServiceState };
+  type ProjectRelease = { "by": string; "commit": string | null; "commitUrl": string | null; "endedAt": Timestamp | null; "envFiles": Array<string>; "failedSpecId": string | null; "failure": string | null; "id": string; "isFirst": boolean; "kind": ReleaseKind; "message": string; "monitoring": MonitoringState | null; "number": number; "removed": Array<string>; "reverts": number | null; "rollbackTo": number | null; "secrets": Array<string>; "services": Array<ReleaseService>; "startedAt": Timestamp; "state": ReleaseState; "waitsFor": AwaitedJob | null };
+  type ProjectRollback = { "dryRun": boolean; "service": string | null; "to": number | null };
+  type ProjectService = { "dependsOn": Array<string>; "exitStatus": number | null; "hasAnonymousVolumes": boolean; "hasFailed": boolean; "image": string | null; "isJob": boolean; "name": string; "policies": ServicePolicies; "problem": string | null; "ready": number; "replicaOf": string | null; "replicas": number; "restartsWith": Array<string>; "scale": number; "sidecars": Record<string, string>; "specId": string; "state": ServiceState };
   type Quota = { "id": string; "limits": QuotaAmounts; "used": QuotaAmounts };
   type QuotaAmounts = { "cpus": number | null; "diskBytes": number | null; "instances": number | null; "memoryBytes": number | null; "secrets": number | null; "volumes": number | null };
   type RateLimit = { "perClient": string | null; "perService": string | null };
@@ -134,7 +135,7 @@ declare namespace Api {
   type Rollout = { "by": string; "endedAt": Timestamp | null; "hasFailed": boolean; "id": string; "message": string; "new": string; "newReady": number; "old": string | null; "oldReady": number; "percent": number | null; "problem": string | null; "service": string; "startedAt": Timestamp; "state": RolloutState; "steps": Array<number>; "strategy": RolloutStrategy; "tag": string | null };
   type RolloutAction = "pause" | "resume" | "abort" | "promote";
   type RolloutChange = { "action": RolloutAction };
-  type RolloutPolicy = { "intervalMs": number | null; "manual": boolean; "steps": Array<number>; "sticky": boolean; "strategy": RolloutStrategy };
+  type RolloutPolicy = { "intervalMs": number | null; "manual": boolean; "maxP99Ms": number | null; "steps": Array<number>; "sticky": boolean; "strategy": RolloutStrategy };
   type RolloutStart = { "deadlineMs": number | null; "intervalMs": number | null; "maxP99Ms": number | null; "maxSurge": number | null; "maxUnavailable": number | null; "minReadyMs": number | null; "minSuccess": number | null; "monitorMs": number | null; "pauseAfter": number | null; "queue": boolean; "replace": string | null; "scale": number | null; "specId": string; "steps": Array<number>; "sticky": boolean; "strategy": RolloutStrategy };
   type RolloutState = "queued" | "running" | "paused" | "rolling-back" | "succeeded" | "rolled-back" | "rejected";
   type RolloutStrategy = "rolling" | "blue-green" | "canary";

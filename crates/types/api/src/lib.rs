@@ -94,9 +94,9 @@ pub use policies::{
 };
 pub use previews::{PREVIEW_REMOVING, Preview, PreviewRequest, PreviewSource, SourceVolume};
 pub use projects::{
-    DownQuery, MonitoringState, Project, ProjectApply, ProjectChange, ProjectRelease,
-    ProjectRollback, ProjectService, RELEASE_CONFLICT, ReleaseKind, ReleaseService, ReleaseState,
-    ServiceAction, ServiceApply, ServiceProgress, ServiceState,
+    AwaitedJob, DownQuery, MonitoringState, Project, ProjectApply, ProjectChange, ProjectRelease,
+    ProjectRollback, ProjectService, ReleaseKind, ReleaseService, ReleaseState, ServiceAction,
+    ServiceApply, ServiceProgress, ServiceState,
 };
 pub use quotas::{Quota, QuotaAmounts};
 pub use reboots::{RebootPhase, RebootPlan, RebootProgress, RebootRequest};

@@ -38,6 +38,8 @@ pub struct RolloutPolicy {
     pub sticky: bool,
     /// Whether to wait for promotion after the last canary step, or before a blue-green switch.
     pub manual: bool,
+    /// Rolls back if the new version's 99th percentile latency exceeds both this and the old version's.
+    pub max_p99_ms: Option<u64>,
 }
 
 impl RolloutPolicy {

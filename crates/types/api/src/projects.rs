@@ -2,16 +2,13 @@
 
 use std::fmt;
 
-use conduct_model::SortedMap;
+use conduct_model::{ServiceChange, SortedMap};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::policies::ServicePolicies;
 use crate::previews::Preview;
 use crate::values::Timestamp;
-
-/// Error code for a release that had no effect because of another one. It can be submitted again.
-pub const RELEASE_CONFLICT: &str = "release-conflict";
 
 /// A request to deploy a project, with the desired state of its services. Their specs must
 /// already be uploaded.
@@ -85,6 +82,8 @@ pub struct ProjectRollback {
     /// Release number to roll back to. Defaults to the latest release that differs from the running
     /// one.
     pub to: Option<u64>,
+    /// Only describe the release that the rollback would create.
+    pub dry_run: bool,
 }
 
 /// A change to services of a deployed project. An empty list selects all services.
@@ -154,6 +153,8 @@ pub struct ProjectService {
     pub ready: u32,
     pub state: ServiceState,
     pub problem: Option<String>,
+    /// Whether instances have failed, so that a deployment would retry them.
+    pub has_failed: bool,
     pub is_job: bool,
     pub depends_on: Vec<String>,
     /// The dependencies whose restart or update also restarts this service.
@@ -255,6 +256,21 @@ pub struct ProjectRelease {
     /// Whether this is the current release, and the project has yet to be deployed successfully.
     /// Such a release is not rolled back.
     pub is_first: bool,
+    pub waits_for: Option<AwaitedJob>,
+}
+
+/// A running job that must finish before a release, or its rollback, can proceed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AwaitedJob {
+    pub service: String,
+    /// Number of the release that started the job.
+    pub release: u64,
+}
+
+impl fmt::Display for AwaitedJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "waiting for {} of release {} to finish", self.service, self.release)
+    }
 }
 
 impl ProjectRelease {
@@ -336,6 +352,25 @@ pub enum ServiceAction {
     Update,
     #[default]
     Keep,
+}
+
+impl fmt::Display for ServiceAction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl From<ServiceChange> for ServiceAction {
+    fn from(change: ServiceChange) -> ServiceAction {
+        match change {
+            ServiceChange::Create => ServiceAction::Create,
+            ServiceChange::Replace => ServiceAction::Replace,
+            ServiceChange::Scale => ServiceAction::Scale,
+            ServiceChange::Retry => ServiceAction::Retry,
+            ServiceChange::Update => ServiceAction::Update,
+            ServiceChange::Keep => ServiceAction::Keep,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]

@@ -20,6 +20,7 @@ mod logs;
 mod names;
 mod network;
 pub mod object_kinds;
+mod plan;
 pub mod previews;
 mod rates;
 mod resources;
@@ -71,6 +72,7 @@ pub use network::{
     AddressRange, AddressRangeError, NetworkKind, Networking, PortScope, PublishedPort, Subnet,
     Transport, TunnelEndpoint,
 };
+pub use plan::{DeployedService, ReplicaCount, ServiceChange, TargetService, plan};
 pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{
     Constraint, ConstraintError, PlacementRules, Resources, Roles, Spread, ZONE, label,

@@ -1,6 +1,6 @@
 //! Describes what a plan changes, and the consequences for running instances and stored data.
 
-use conduct_api::{ProjectService, ReleaseState, ServiceAction, VolumeUser};
+use conduct_api::{ProjectService, ReleaseState, ServiceAction, ServiceState, VolumeUser};
 use conduct_compose::Project;
 use conduct_model::{OnChange, Restart, Volume, display_name};
 use serde::Serialize;
@@ -129,16 +129,12 @@ async fn service_change(
     });
 
     let action = match step.action {
-        ServiceAction::Create => "create",
-        ServiceAction::Replace => "replace",
-        ServiceAction::Scale => "scale",
-        ServiceAction::Retry => "retry",
-        ServiceAction::Update => "update",
-        ServiceAction::Keep if restarts || is_rerun => "restart",
+        ServiceAction::Keep if restarts || is_rerun => "restart".to_owned(),
         ServiceAction::Keep => return Ok(None),
+        action => action.to_string(),
     };
     let details = [step.differences.clone(), secrets].concat();
-    let mut change = ComposeChange { details, ..new_change(action, "service", &service.name) };
+    let mut change = ComposeChange { details, ..new_change(&action, "service", &service.name) };
 
     if step.renews_volumes && old.is_some_and(|old| old.has_anonymous_volumes) {
         change.consequences.push("resets its anonymous volumes".to_owned());
@@ -162,6 +158,11 @@ async fn service_change(
             change.consequences.push("continues the deployment in progress".to_owned());
         }
         _ if service.is_job && service.replicas > 0 && step.action != ServiceAction::Update => {
+            if old.is_some_and(|old| {
+                old.state == ServiceState::Running || old.state == ServiceState::Starting
+            }) {
+                change.consequences.push("waits for the run that is in progress".to_owned());
+            }
             change.consequences.push("runs to completion".to_owned());
         }
         Some(old) if service.replicas == 0 => {

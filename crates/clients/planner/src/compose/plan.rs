@@ -18,7 +18,10 @@ use conduct_compose::{
     SecretSource, Service, build_spec, set_environment, with_image,
 };
 use conduct_image::Platform;
-use conduct_model::{Digest, ServiceSpec, SortedMap, SortedSet, SpecId};
+use conduct_model::{
+    DeployedService, Digest, ReplicaCount, ServiceSpec, SortedMap, SortedSet, SpecId,
+    TargetService, plan,
+};
 
 use super::build::{Builder, BuilderOption, ImageBuilder, image_name, local_tag};
 use super::deletions::{Deletion, confirm_deletions, find_deletions};
@@ -315,46 +318,14 @@ impl<'p> Plan<'p> {
                 _ => id.to_string(),
             };
             let deployed = running.clone().find(|deployed| deployed.name == service.name);
-            let replicas = old
-                .zip(deployed)
-                .map_or(0, |(old, deployed)| comparable_replicas(service, old, deployed.replicas));
-
-            let mut differences = Vec::new();
-            let action = match old {
-                Some(old)
-                    if old.bundle_id != id
-                        && (replicas > 0 || service.policies.schedule.is_some()) =>
-                {
-                    differences = fetch_record(old, session).await?.differences(&record);
-                    if old.bundle_digest != digest.to_string() {
-                        differences.push(format!(
-                            "digest: {:.7} → {}",
-                            old.bundle_digest,
-                            digest.short()
-                        ));
-                    }
-                    ServiceAction::Replace
+            let (action, mut differences) = plan_service(service, &id, deployed, old);
+            if let (ServiceAction::Replace, Some(old)) = (action, old) {
+                let mut lines = fetch_record(old, session).await?.differences(&record);
+                if old.bundle_digest != digest.to_string() {
+                    lines.push(format!("digest: {:.7} → {}", old.bundle_digest, digest.short()));
                 }
-                Some(old) if old.bundle_id == id && replicas != service.replicas => {
-                    ServiceAction::Scale
-                }
-                Some(old) if old.bundle_id == id && replicas > 0 && is_failing(old) => {
-                    ServiceAction::Retry
-                }
-                Some(old) if old.bundle_id == id => ServiceAction::Keep,
-                _ => ServiceAction::Create,
-            };
-            if replicas != service.replicas {
-                differences.push(format!("replicas: {replicas} → {}", service.replicas));
+                differences.splice(..0, lines);
             }
-            differences.extend(
-                deployed.into_iter().flat_map(|deployed| policy_differences(deployed, service)),
-            );
-            let action = if action == ServiceAction::Keep && !differences.is_empty() {
-                ServiceAction::Update
-            } else {
-                action
-            };
             let differences = differences.iter().map(|line| sanitize(line)).collect();
 
             // A stopped spec may have lost a layer, so also require an installation.
@@ -564,17 +535,34 @@ pub async fn fetch_record(deployed: &Bundle, session: &mut Session<'_>) -> Resul
     Ok(Record::of(&spec).map_err(|reason| Failure::new(Exit::Failed, reason))?)
 }
 
-/// Returns the deployed count to compare with the file's. Instances that an autoscaler or a schedule
-/// has added are not a difference.
-fn comparable_replicas(service: &Service, deployed: &Bundle, requested: u32) -> u32 {
-    match deployed.scale() {
-        _ if service.policies.schedule.is_some() => 0,
-        1.. if service.policies.autoscale.is_some() && service.replicas > 0 => service.replicas,
-        // A rollback skipped this step.
-        0 if service.policies.pre_start_of.is_some() && requested == 0 => service.replicas,
-        1.. if deployed.is_global => 1,
-        scale => scale,
+/// Returns what deploying the spec `id` does to a service, and how its count and policies differ.
+fn plan_service(
+    service: &Service,
+    id: &str,
+    deployed: Option<&conduct_api::ProjectService>,
+    spec: Option<&Bundle>,
+) -> (ServiceAction, Vec<String>) {
+    let policies = &service.policies;
+    let is_automatic = policies.autoscale.is_some() || spec.is_some_and(|spec| spec.is_global);
+    // A `pre_start` step that a rollback skipped waits for the next version of its service.
+    let is_skipped = policies.pre_start_of.is_some()
+        && deployed.is_some_and(|old| old.spec_id == id && old.replicas == 0);
+    let replicas = if is_skipped { 0 } else { service.replicas };
+    let count = ReplicaCount::new(replicas, is_automatic, policies.schedule.is_some());
+
+    let mut differences = deployed.map_or_default(|old| policy_differences(old, service));
+    let target = TargetService { spec: id, count, has_new_policies: !differences.is_empty() };
+    let scale = deployed.map_or(0, |old| old.scale);
+    if !count.allows(scale) {
+        differences.insert(0, format!("replicas: {scale} → {replicas}"));
     }
+
+    let deployed = deployed.map(|old| DeployedService {
+        spec: old.spec_id.as_str(),
+        scale,
+        has_failed: old.has_failed,
+    });
+    (plan(deployed, &target).into(), differences)
 }
 
 fn policy_differences(deployed: &conduct_api::ProjectService, service: &Service) -> Vec<String> {
@@ -588,11 +576,6 @@ fn policy_differences(deployed: &conduct_api::ProjectService, service: &Service)
 pub(super) async fn fetch_spec(id: &str, session: &mut Session<'_>) -> Result<ServiceSpec, Error> {
     let client = session.client()?;
     Ok(decode_spec(&retry(|| client.spec_text(id)).await?)?)
-}
-
-fn is_failing(spec: &Bundle) -> bool {
-    let has_no_result = spec.scale() > 0 && spec.ready_count() == 0 && spec.completed == 0;
-    spec.last_failure.is_some() && (spec.has_error || has_no_result)
 }
 
 /// Returns the secrets that are new or changed. The values are sent to a node for comparison, so

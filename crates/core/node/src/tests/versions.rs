@@ -1,7 +1,7 @@
 //! Compatibility tests for mixed-version clusters.
 
 use conduct_model::{RolloutPlan, TimeSpan};
-use conduct_scheduler::{Epoch, ProjectService, Promise, Release, ReleaseKind, ServiceChange};
+use conduct_scheduler::{Epoch, ProjectService, Promise, Release};
 use conduct_state::NodeRecordKind;
 use conduct_state::codec::encode;
 
@@ -9,7 +9,7 @@ use super::*;
 use crate::cluster::NodeReport;
 use crate::features::FEATURE_LEVEL;
 use crate::persistence::{Entries, Entry, to_disk};
-use crate::{AdmissionError, ReleaseRequest};
+use crate::{AdmissionError, Definition, Edit, ProjectChange, ServiceChange};
 
 /// A feature level that lacks the test feature.
 const OLD_LEVEL: u16 = FEATURE_LEVEL - 1;
@@ -49,6 +49,8 @@ impl Driver {
             monitor: Release::MONITOR,
             spec: gated(),
             replicas: 1,
+            declared_replicas: 1,
+            is_staged: false,
             is_job: false,
             is_kept: false,
             is_scaled_manually: false,
@@ -60,20 +62,24 @@ impl Driver {
             change: ServiceChange::Create,
             changes: Vec::new(),
         };
-        let request = ReleaseRequest {
-            kind: ReleaseKind::Files,
+        let definition = Definition {
             services: [("db".to_owned(), service)].into(),
             retained_services: None,
             secrets: SortedMap::new(),
             rolls_back: true,
             deadline: TimeSpan::secs(60),
-            by: String::new(),
-            at: WallTime::default(),
             commit: None,
             env_files: None,
-            stop_timeout: None,
         };
-        self.node.view().admit_release(&shop().name, request)
+        let change = ProjectChange::Up(Box::new(definition));
+        let edit = Edit {
+            change,
+            stop_timeout: None,
+            by: String::new(),
+            at: WallTime::default(),
+            checked_specs: Vec::new(),
+        };
+        self.node.view().edit(&shop().name, RequestId::from_u128(1), &edit)
     }
 
     fn owns_shop_within_20_seconds(&mut self) -> bool {

@@ -5,7 +5,9 @@ use std::fmt::Debug;
 use conduct_model::runtime::VolumeOrder;
 use conduct_model::{NodeKey, SpecId, Time, Traffic, WallTime};
 
-use crate::assignment::{AssignedInstance, SlotId, StrandedInstance, Termination, Version};
+use crate::assignment::{
+    AssignedInstance, ReleaseId, SlotId, StrandedInstance, Termination, Version,
+};
 use crate::cluster_view::ClusterView;
 use crate::requests::{LoadSample, ProjectWrite, Requests, RolloutEnd};
 use crate::slots::Slots;
@@ -22,6 +24,8 @@ pub(crate) enum Notification<'a> {
     },
     /// A quorum read completed after a quorum had persisted the given assignment version.
     QuorumRead(Version),
+    /// The node is about to store this release, and its deployment starts as soon as it has.
+    Release(ReleaseId),
     /// The instance is being stopped after too many failed health checks.
     Unhealthy(SlotId, AssignedInstance),
     /// The instance is losing its slot because its node is down.
@@ -76,6 +80,11 @@ pub(super) trait Controller: Debug + Send {
     /// Returns the next time at which the controller must run even if nothing changes.
     fn next_due(&self, _: &Slots, _: &ClusterView) -> Option<Time> {
         None
+    }
+
+    /// Returns whether the controller has work that must finish before the next release.
+    fn delays_release(&self, _: &Slots) -> bool {
+        false
     }
 
     /// Returns whether the controller must run after every change to any node.

@@ -107,6 +107,10 @@ impl Controllers {
         self.0.iter().filter_map(|controller| controller.next_due(slots, cluster)).min()
     }
 
+    pub(crate) fn delay_release(&self, slots: &Slots) -> bool {
+        self.0.iter().any(|controller| controller.delays_release(slots))
+    }
+
     pub(crate) fn wait_for_change(&self, slots: &Slots) -> bool {
         self.0.iter().any(|controller| controller.waits_for_change(slots))
     }

@@ -199,7 +199,7 @@ impl Controller for Monitor {
                 // The release was restored from a backup, or too many releases followed it.
                 None => Verdict::Cancelled,
             };
-            Some(ProjectWrite::Verdict(id.request, verdict))
+            Some(ProjectWrite::Verdict(id.record, verdict))
         });
         let rollback = self.requests.needs_rollback.then_some(ProjectWrite::Rollback);
         let effects: Vec<_> = verdicts.chain(rollback).map(Effect::Project).collect();

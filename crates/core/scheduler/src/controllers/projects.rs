@@ -6,6 +6,9 @@
 //! otherwise. Finally, services that were removed from the project are stopped. A rollback follows
 //! the same steps with the previous specs and secrets.
 //!
+//! A job that has started runs to completion. A later deployment or a rollback waits for it, unless the
+//! job times out, or the user aborts the release or stops the job.
+//!
 //! The new secret versions become the current ones only when the deployment has finished, so the
 //! instances that it has not replaced yet keep the old values, even if they restart.
 //!
@@ -14,8 +17,8 @@
 //! can no longer change anything.
 
 use conduct_model::{
-    Digest, RequestId, RolloutPlan, SecretName, SortedMap, SortedSet, SpecId, Time, TimeSpan,
-    WallTime,
+    DeployedService, Digest, ReplicaCount, RequestId, RolloutPlan, SecretName, ServiceChange,
+    SortedMap, SortedSet, SpecId, TargetService, Time, TimeSpan, WallTime, plan,
 };
 
 use super::interface::{Controller, Effect, Notification};
@@ -23,13 +26,13 @@ use crate::assignment::{
     AssignedInstance, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage,
     DeploymentStep, DesiredSpec, Phase, PlannedSpec, Progress, Recreate, ReleaseId, Requirements,
     RolloutFailure, RolloutRequest, RolloutResult, ServiceFailure, SlotContent, SpecAssignment,
-    Stage, Version,
+    Stage, StartedJob, Version,
 };
 use crate::backoff::EARLY_EXIT_THRESHOLD;
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
 use crate::requests::{
-    ProjectRequests, ProjectWrite, Release, ReleaseKind, Requests, RolloutAction, ServiceChange,
+    ProjectRequests, ProjectWrite, Release, ReleaseKind, Requests, RolloutAction,
 };
 use crate::slots::{RESEND_INTERVAL, Slots};
 
@@ -84,8 +87,8 @@ struct TargetSecrets {
     release: Option<ReleaseId>,
 }
 
-/// State of the quorum read that runs before a deployment. Without the read, the project's owner
-/// node could miss specs that were loaded or scaled just before the deployment.
+/// State of the quorum read with which a new owner starts. Without it, the owner could miss releases,
+/// results and specs.
 #[derive(Clone, Copy, Debug)]
 enum QuorumRead {
     /// The quorum read is pending. It can start once a quorum has persisted the assignment version
@@ -119,11 +122,15 @@ struct RecoveryCheck {
 #[derive(Debug, Default)]
 pub(crate) struct Projects {
     requests: ProjectRequests,
-    /// Client-requested rollouts that have no result yet.
-    rollouts: SortedSet<RequestId>,
+    /// The release to start as soon as it appears in `requests`.
+    next: Option<ReleaseId>,
+    /// Releases that an earlier owner stored without getting a quorum for them.
+    orphans: SortedSet<ReleaseId>,
     /// Deployments that an operator has aborted.
     aborted: SortedSet<RequestId>,
-    quorum_read: Option<(ReleaseId, QuorumRead)>,
+    quorum_read: Option<QuorumRead>,
+    /// When each running job times out. Not replicated: a new owner restarts the timeout.
+    job_deadlines: SortedMap<SpecId, Time>,
     timers: SortedMap<SpecId, ReadinessTimers>,
     recovery_checks: SortedMap<SpecId, RecoveryCheck>,
     /// Specs that started before their dependencies were ready. The value is `true` if the early
@@ -147,43 +154,45 @@ impl Controller for Projects {
             self.requests = requests.project.clone();
             self.written_at = None;
         }
-        self.rollouts = requests.rollouts.keys().copied().collect();
         let commands = requests.step_commands.iter();
         let aborts = commands.filter(|(_, command)| command.action == RolloutAction::Abort);
         self.aborted = aborts.map(|(id, _)| *id).collect();
     }
 
     fn notify(&mut self, _: &mut Slots, notice: &Notification<'_>) {
-        if let (Notification::QuorumRead(version), Some((_, quorum_read))) =
-            (notice, &mut self.quorum_read)
-            && matches!(quorum_read, QuorumRead::After(own, Some(_)) if own == version)
-        {
-            *quorum_read = QuorumRead::Done;
+        match (*notice, self.quorum_read) {
+            (Notification::Release(id), _) => self.next = Some(id),
+            (Notification::QuorumRead(version), Some(QuorumRead::After(own, Some(_))))
+                if own == version =>
+            {
+                self.quorum_read = Some(QuorumRead::Done);
+            }
+            _ => {}
         }
     }
 
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
-        let current = slots.assignment.deployment.as_ref().map(|deployment| deployment.release);
-        let next = self.next_request(slots.assignment.deployment.as_ref());
-        let Some(latest) = next.or(current) else {
-            self.quorum_read = None;
-            return;
-        };
-
-        if self.quorum_read.is_none_or(|(read_for, _)| next.is_some_and(|next| next != read_for)) {
-            self.quorum_read = Some((latest, QuorumRead::After(slots.next_version, None)));
+        if self.quorum_read.is_none()
+            && (self.requests.has_history
+                || slots.assignment.deployment.is_some()
+                || slots.requested.values().any(|desired| desired.requirements.service().is_some()))
+        {
+            self.quorum_read = Some(QuorumRead::After(slots.next_version, None));
             slots.has_changed = true;
         }
         if !self.has_read_quorum() {
             return;
         }
 
-        let deployment = slots.assignment.deployment.as_ref();
-        let is_acceptable =
-            |next| deployment.is_none_or(|deployment| self.can_follow(deployment, next));
-        if next.is_some_and(is_acceptable) && self.can_start_deployment(slots) {
-            self.start_deployment(slots, latest);
+        if let Some(id) = self.next.take_if(|id| self.requests.releases.contains_key(id)) {
+            self.start_deployment(slots, id);
         }
+        self.find_orphans(slots);
+        self.job_deadlines = (slots.assignment.running_jobs())
+            .map(|(spec, job)| {
+                (spec, self.job_deadlines.get(&spec).copied().unwrap_or(slots.now + job.timeout))
+            })
+            .collect();
 
         // Repeat until nothing changes, since progress in one service may unblock others.
         while slots.assignment.deployment.is_some() {
@@ -203,7 +212,7 @@ impl Controller for Projects {
         confirmed: Version,
     ) -> Vec<Effect> {
         let is_due = |at: Option<Time>| at.is_none_or(|at| slots.now.since(at) >= RESEND_INTERVAL);
-        if let Some((_, QuorumRead::After(version, tried_at))) = &mut self.quorum_read {
+        if let Some(QuorumRead::After(version, tried_at)) = &mut self.quorum_read {
             if *version > confirmed || !is_due(*tried_at) {
                 return Vec::new();
             }
@@ -211,19 +220,26 @@ impl Controller for Projects {
             return vec![Effect::ReadQuorum(*version)];
         }
 
-        let Some(deployment) = &slots.assignment.deployment else { return Vec::new() };
         if self.last_decision > confirmed.sequence || !is_due(self.written_at) {
             return Vec::new();
         }
-        let writes = self.pending_writes(deployment);
+        let writes = self.pending_writes(slots.assignment.deployment.as_ref());
         self.written_at = (!writes.is_empty()).then_some(slots.now);
         writes.into_iter().map(Effect::Project).collect()
     }
 
+    fn delays_release(&self, slots: &Slots) -> bool {
+        let is_in_progress = |id: &ReleaseId| {
+            let deployment = slots.assignment.deployment.as_ref();
+            slots.assignment.is_applying() && deployment.is_some_and(|state| state.release == *id)
+        };
+        !self.has_read_quorum() || !self.requests.releases.keys().all(is_in_progress)
+    }
+
     fn next_due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
         let tried_at = match self.quorum_read? {
-            (_, QuorumRead::After(_, tried_at)) => tried_at,
-            (_, QuorumRead::Done) => self.written_at,
+            QuorumRead::After(_, tried_at) => tried_at,
+            QuorumRead::Done => self.written_at,
         };
 
         let deadline = self.deadline(slots);
@@ -238,7 +254,8 @@ impl Controller for Projects {
             [tried_at.map(|at| at + RESEND_INTERVAL), self.finished_at.map(|at| at + deadline)];
         let checks =
             self.recovery_checks.values().flat_map(|check| [Some(check.deadline), check.passes_at]);
-        slots.next_deadline(timeouts.chain(checks).chain(others).flatten())
+        let jobs = self.job_deadlines.values().copied();
+        slots.next_deadline(timeouts.chain(checks).chain(others).flatten().chain(jobs))
     }
 }
 
@@ -248,7 +265,7 @@ fn deployment_mut(slots: &mut Slots) -> &mut Deployment {
 
 impl Projects {
     const fn has_read_quorum(&self) -> bool {
-        matches!(self.quorum_read, Some((_, QuorumRead::Done)))
+        matches!(self.quorum_read, Some(QuorumRead::Done))
     }
 
     /// Returns the current deployment request, or `None` if its record was lost before it reached a
@@ -261,31 +278,18 @@ impl Projects {
         self.current_request(slots).map_or(Release::DEADLINE, |release| release.deadline)
     }
 
-    /// Returns the first release that has been neither accepted nor rejected.
-    fn next_request(&self, deployment: Option<&Deployment>) -> Option<ReleaseId> {
-        let mut pending = self.requests.releases.keys().copied();
-        pending.find(|id| deployment.is_none_or(|deployment| !deployment.has_accepted(id.request)))
-    }
-
-    /// Returns whether a release may follow the current one. Two nodes can admit releases with the
-    /// same number, and a release can inherit from one that has since failed or been rejected.
-    fn can_follow(&self, deployment: &Deployment, id: ReleaseId) -> bool {
-        let is_in_progress =
-            |base| base == deployment.release && deployment.stage == DeploymentStage::Applying;
-        id.number > deployment.release.number
-            && self.requests.releases[&id].inherits.is_none_or(is_in_progress)
-    }
-
-    /// Returns whether a new deployment can start. The result of a finished deployment must be
-    /// recorded first, and any client-requested rollout must finish.
-    fn can_start_deployment(&self, slots: &Slots) -> bool {
-        let last = slots.assignment.deployment.as_ref();
-        let is_step =
-            |id| last.is_some_and(|deployment| deployment.steps.iter().any(|step| step.id == id));
-        let rollout = slots.assignment.rollouts.last().filter(|rollout| !is_step(rollout.id));
-        (slots.assignment.is_applying() || self.current_request(slots).is_none())
-            && rollout
-                .is_none_or(|rollout| rollout.is_finished() && !self.rollouts.contains(&rollout.id))
+    /// Finds the releases that the assignment does not know. They are deleted only after another
+    /// quorum has confirmed this owner, which proves that no later owner has written them.
+    fn find_orphans(&mut self, slots: &mut Slots) {
+        let deployment = slots.assignment.deployment.as_ref();
+        let orphans = self.requests.releases.keys().copied().filter(|id| {
+            deployment.is_none_or(|state| state.release != *id && state.result_of(*id).is_none())
+        });
+        let known = std::mem::replace(&mut self.orphans, orphans.collect());
+        if self.orphans.difference(&known).next().is_some() {
+            slots.has_changed = true;
+            self.last_decision = slots.next_version.sequence;
+        }
     }
 
     /// Starts a deployment. If it supersedes an unfinished deployment, a rollback returns to the
@@ -303,10 +307,15 @@ impl Projects {
         });
         let release = &self.requests.releases[&id];
         if deployment.release != id {
+            let result = match deployment.stage.clone() {
+                DeploymentStage::Applying => DeploymentResult::Superseded,
+                DeploymentStage::RollingBack(failure) => DeploymentResult::RolledBack(failure),
+                DeploymentStage::Ended(result) => result,
+            };
+            deployment.earlier.push((deployment.release.record, result));
             deployment
                 .earlier
-                .drain(..deployment.earlier.len().saturating_sub(Deployment::EARLIER_MAX - 1));
-            deployment.earlier.push(deployment.release.request);
+                .drain(..deployment.earlier.len().saturating_sub(Deployment::EARLIER_MAX));
         }
         deployment.release = id;
         deployment.commits_secrets = false;
@@ -324,8 +333,9 @@ impl Projects {
                 && release.kind.is_down();
             let is_known = deployment.specs.contains_key(spec);
             if is_known && !supersedes || !is_known && is_named && desired.scale > 0 {
+                let job = deployment.specs.get(spec).and_then(|planned| planned.job);
                 let planned = PlannedSpec::new(desired, slots.recorded[spec].request);
-                deployment.specs.insert(*spec, planned);
+                deployment.specs.insert(*spec, PlannedSpec { job, ..planned });
             }
         }
 
@@ -406,6 +416,11 @@ impl Projects {
         slots: &mut Slots,
         cluster: &ClusterView,
     ) -> Result<(), DeploymentFailure> {
+        if self.aborted.contains(&deployment_mut(slots).release.record) {
+            for (spec, _) in Vec::from_iter(slots.assignment.running_jobs()) {
+                deployment_mut(slots).specs.entry(spec).and_modify(PlannedSpec::abandon_job);
+            }
+        }
         let goals = self.goals(slots)?;
         check_volume_conflicts(slots, &goals)?;
 
@@ -416,14 +431,78 @@ impl Projects {
 
         let is_pending =
             |goal: &Goal| goal.scale > 0 && progress(slots, goal.spec) == Progress::Waiting;
-        if goals.iter().any(is_pending)
+        let is_paused = goals.iter().any(is_pending)
             && !self.only_scales(slots)
-            && cluster.updates_paused_until(slots.now, &slots.assignment).is_some()
-        {
+            && cluster.updates_paused_until(slots.now, &slots.assignment).is_some();
+        if self.wait_for_job(slots, &goals)? || is_paused {
             return Ok(());
         }
 
-        let mut unblocked = self.unblocked_goals(slots, cluster, &goals);
+        // A job that an earlier release started may have failed meanwhile.
+        if deployment_mut(slots).has_served {
+            for goal in goals.iter().filter(|goal| goal.is_job && goal.is_requested) {
+                self.track_readiness(slots, cluster, goal).map_err(|cause| goal.failure(cause))?;
+            }
+        }
+        self.deploy_unblocked(slots, cluster, &goals);
+        self.track_services(slots, cluster, &goals)?;
+
+        let mut are_done = goals.iter().all(|goal| progress(slots, goal.spec) == Progress::Done);
+        if are_done {
+            for goal in &goals {
+                are_done &= self
+                    .has_recovered(slots, cluster, goal)
+                    .map_err(|cause| goal.failure(cause))?;
+            }
+        }
+        let has_leftovers = stop_removed_services(slots, &goals, are_done);
+        if are_done && !has_leftovers && deployment_mut(slots).active_steps().next().is_none() {
+            self.finish_once_stopped(slots);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the deployment must wait for a job that it did not start.
+    fn wait_for_job(
+        &mut self,
+        slots: &mut Slots,
+        goals: &[Goal],
+    ) -> Result<bool, DeploymentFailure> {
+        let is_down = self.current_request(slots).is_some_and(|release| release.kind.is_down());
+        while let Some((spec, job)) = slots.assignment.awaited_job() {
+            let Some(desired) = slots.requested.get(&spec) else { return Ok(true) };
+            let service = desired.requirements.service();
+            let goal = goals.iter().find(|goal| Some(goal.service.as_str()) == service);
+            let now = slots.now;
+            let planned = planned_mut(slots, spec);
+            // The deployment takes over the result of a job that it would have started itself.
+            let same = goal.filter(|goal| {
+                goal.spec == spec
+                    && goal.is_requested
+                    && goal.scale > 0
+                    && goal.restart <= planned.restart
+            });
+
+            let deadline = self.job_deadlines.entry(spec).or_insert(now + job.timeout);
+            if let Some(goal) = same
+                && planned.progress == Progress::Waiting
+            {
+                planned.progress = Progress::Starting;
+                *deadline = (now + goal.plan.deadline).max(*deadline);
+            }
+            if !(*deadline <= now || is_down || goal.is_some_and(|goal| goal.is_stopped)) {
+                return Ok(true);
+            }
+            planned.abandon_job();
+            if let Some(goal) = same {
+                return Err(goal.failure(ServiceFailure::Rollout(RolloutFailure::Deadline)));
+            }
+        }
+        Ok(false)
+    }
+
+    fn deploy_unblocked(&mut self, slots: &mut Slots, cluster: &ClusterView, goals: &[Goal]) {
+        let mut unblocked = self.unblocked_goals(slots, cluster, goals);
         // Start numbered replicas that are down first, because the rollouts of the other replicas
         // wait for them.
         unblocked.sort_by_key(|goal| {
@@ -437,7 +516,15 @@ impl Projects {
             let secrets = self.secrets_for(slots, goal.spec);
             deploy_service(slots, cluster, goal, secrets);
         }
+    }
 
+    /// Tracks the readiness of the services that have been started, and handles their failures.
+    fn track_services(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &ClusterView,
+        goals: &[Goal],
+    ) -> Result<(), DeploymentFailure> {
         let remaining = Vec::from_iter(goals.iter().filter(|goal| !self.has_goal_failed(goal)));
         let is_any = |state| remaining.iter().any(|goal| progress(slots, goal.spec) == state);
         let can_start_more = is_any(Progress::Waiting)
@@ -464,25 +551,22 @@ impl Projects {
                 (Err(cause), DeploymentStage::Applying) if is_first => {
                     self.failures.push(goal.failure(cause));
                     planned_mut(slots, goal.spec).progress = Progress::Starting;
-                    return self.reconcile_services(slots, cluster);
+                    self.deploy_unblocked(slots, cluster, goals);
+                    return self.track_services(slots, cluster, goals);
                 }
                 (Err(cause), DeploymentStage::Applying) => return Err(goal.failure(cause)),
                 // The rollback has restored the scale and can do nothing more for this service.
                 (Err(_), _) => planned_mut(slots, goal.spec).progress = Progress::Done,
             }
         }
+        Ok(())
+    }
 
-        let mut are_done = goals.iter().all(|goal| progress(slots, goal.spec) == Progress::Done);
-        if are_done {
-            for goal in &goals {
-                are_done &= self
-                    .has_recovered(slots, cluster, goal)
-                    .map_err(|cause| goal.failure(cause))?;
-            }
-        }
-        let has_leftovers = stop_removed_services(slots, &goals, are_done);
-        if !are_done || has_leftovers || deployment_mut(slots).active_steps().next().is_some() {
-            return Ok(());
+    /// Finishes the deployment once the instances that it has stopped have exited.
+    fn finish_once_stopped(&mut self, slots: &mut Slots) {
+        // The other controllers have yet to react to the release, such as by stopping cron jobs.
+        if self.last_decision == slots.next_version.sequence {
+            return;
         }
 
         let waited = slots.now.since(*self.finished_at.get_or_insert(slots.now));
@@ -501,7 +585,6 @@ impl Projects {
             };
             self.finish_deployment(slots, result);
         }
-        Ok(())
     }
 
     fn only_scales(&self, slots: &Slots) -> bool {
@@ -621,14 +704,14 @@ impl Projects {
 
         if is_forward {
             let release = release.ok_or(DeploymentFailure::RecordLost)?;
-            if self.aborted.contains(&deployment.release.request) {
+            if self.aborted.contains(&deployment.release.record) {
                 return Err(DeploymentFailure::Aborted);
             }
             let is_lost = |(name, version): &(&SecretName, &RequestId)| {
                 self.requests.secrets.get(*name) != Some(*version)
                     && !self.requests.kept_secrets.contains(&((*name).clone(), **version))
             };
-            if let Some((name, _)) = release.secrets.iter().find(is_lost) {
+            if let Some((name, _)) = release.staged_secrets().iter().find(is_lost) {
                 return Err(DeploymentFailure::SecretLost(name.clone()));
             }
 
@@ -640,9 +723,10 @@ impl Projects {
                     is_job: entry.is_job,
                     is_requested: true,
                     is_from_files: release.kind == ReleaseKind::Files,
-                    staged_plan: match release.kind {
-                        ReleaseKind::Rollback(_) => None,
-                        _ => entry.policies.rollout.clone(),
+                    staged_plan: if entry.is_staged {
+                        entry.policies.rollout.clone()
+                    } else {
+                        None
                     },
                     pre_start_of: entry.policies.pre_start_of.clone(),
                     sets_scale: entry.change == ServiceChange::Scale,
@@ -863,7 +947,8 @@ impl Projects {
             .as_ref()
             .filter(|deployment| deployment.stage == DeploymentStage::Applying);
         let release = forward.and(self.current_request(slots));
-        let fingerprint = desired.secrets_fingerprint(release.map(|release| &release.secrets));
+        let fingerprint =
+            desired.secrets_fingerprint(release.map(Release::staged_secrets).as_ref());
         let is_current = fingerprint == desired.secrets_fingerprint(None);
         TargetSecrets {
             fingerprint,
@@ -895,31 +980,17 @@ impl Projects {
         }
 
         let release = self.requests.releases.get(&deployment.release);
-        let secrets = release.into_iter().flat_map(|release| &release.secrets);
-        let changed =
-            secrets.filter(|(name, version)| self.requests.secrets.get(*name) != Some(*version));
-        changed.map(|(name, version)| ProjectWrite::Secret(name.clone(), *version)).collect()
+        let mut secrets = release.map_or_default(Release::staged_secrets);
+        secrets.retain(|name, version| self.requests.secrets.get(name) != Some(&*version));
+        secrets.into_iter().map(|(name, version)| ProjectWrite::Secret(name, version)).collect()
     }
 
-    fn pending_writes(&self, deployment: &Deployment) -> Vec<ProjectWrite> {
-        let mut writes = self.secret_writes(deployment);
-        for id in self.requests.releases.keys() {
-            let result = match &deployment.stage {
-                _ if deployment.earlier.contains(&id.request) => DeploymentResult::Superseded,
-                DeploymentStage::Ended(result) if *id == deployment.release => result.clone(),
-                _ => continue,
-            };
-            writes.push(ProjectWrite::Result(id.request, result));
-        }
-
-        // The quorum read for a release proves that no other owner has accepted it.
-        if let Some((id, QuorumRead::Done)) = self.quorum_read
-            && self.next_request(Some(deployment)) == Some(id)
-            && !self.can_follow(deployment, id)
-        {
-            writes.push(ProjectWrite::Reject(id.request));
-        }
-
+    fn pending_writes(&self, deployment: Option<&Deployment>) -> Vec<ProjectWrite> {
+        let mut writes = deployment.map_or_default(|deployment| self.secret_writes(deployment));
+        writes.extend(self.requests.releases.keys().filter_map(|id| {
+            Some(ProjectWrite::Result(id.record, deployment?.result_of(*id)?.clone()))
+        }));
+        writes.extend(self.orphans.iter().map(|id| ProjectWrite::Discard(id.record)));
         if self.requests.needs_pruning && self.requests.releases.is_empty() {
             writes.push(ProjectWrite::Prune);
         }
@@ -953,7 +1024,7 @@ fn progress(slots: &Slots, spec: SpecId) -> Progress {
 fn next_id(slots: &mut Slots) -> RequestId {
     let deployment = deployment_mut(slots);
     deployment.changes = deployment.changes.wrapping_add(1);
-    let text = format!("{} {}", deployment.release.request, deployment.changes);
+    let text = format!("{} {}", deployment.release.record, deployment.changes);
     let digest = Digest::of(text.as_bytes());
     RequestId::from_u128(u128::from_be_bytes(*digest.as_bytes().first_chunk().expect("32 bytes")))
 }
@@ -1119,96 +1190,164 @@ fn must_wait_for_step(slots: &Slots, service: &Requirements, needs_rollout: bool
             && (steps().count() >= Deployment::ACTIVE_STEPS_MAX || steps().any(is_peer))
 }
 
+/// How a deployment brings the instances of a service up to date.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Update {
+    /// A rollout replaces the instances of this serving spec.
+    Replace(SpecId),
+    /// A rollout restarts the instances. In place, they keep their containers.
+    Restart {
+        is_in_place: bool,
+    },
+    /// No instance is running that could be restarted, so new ones start.
+    Rerun,
+    Nothing,
+}
+
+fn choose_update(
+    slots: &Slots,
+    cluster: &ClusterView,
+    goal: &Goal,
+    planned: &PlannedSpec,
+    secrets: TargetSecrets,
+) -> Update {
+    let is_restart_due = goal.restart > planned.restart;
+    if goal.scale == 0 || goal.is_job {
+        return if is_restart_due { Update::Rerun } else { Update::Nothing };
+    }
+    let ready = |spec: &SpecId| count_ready(slots, cluster, *spec);
+    let old = other_versions(slots, goal).into_iter().max_by_key(ready);
+    if let Some(old) = old.filter(|old| ready(old) > 0) {
+        return Update::Replace(old);
+    }
+
+    let desired = &slots.requested[&goal.spec];
+    let is_serving = ready(&goal.spec) > 0;
+    let is_starting = slots.assignment.specs.get(&goal.spec).is_some_and(|entry| {
+        entry.instances().any(AssignedInstance::counts_toward_scale) && !has_failed(entry, desired)
+    });
+    let has_old_secrets =
+        planned.secrets != secrets.fingerprint && !desired.requirements.lifecycle.runs_once();
+    match (is_restart_due, is_serving || is_starting) {
+        (true, true) => Update::Restart { is_in_place: goal.recreate.is_none() },
+        (true, false) => Update::Rerun,
+        (false, _) if is_serving && has_old_secrets => Update::Restart { is_in_place: false },
+        (false, _) => Update::Nothing,
+    }
+}
+
+/// Returns the other specs of a service that have a scale.
+fn other_versions(slots: &Slots, goal: &Goal) -> Vec<SpecId> {
+    let others = slots.requested.iter().filter(|(id, other)| {
+        **id != goal.spec && other.scale > 0 && other.requirements.service() == Some(&goal.service)
+    });
+    others.map(|(id, _)| *id).collect()
+}
+
+/// Returns whether the target spec needs a new scale, which also retries its failed instances.
+fn needs_scale(slots: &Slots, cluster: &ClusterView, goal: &Goal) -> bool {
+    let desired = &slots.requested[&goal.spec];
+    let is_final = |entry: &SpecAssignment| {
+        entry.has_given_up
+            || desired.requirements.lifecycle.runs_once()
+            || count_ready(slots, cluster, goal.spec) == 0
+    };
+    let assigned = slots.assignment.specs.get(&goal.spec);
+    let has_failed = goal.is_requested
+        && assigned.is_some_and(|entry| has_failed(entry, desired) && is_final(entry));
+
+    let deployed = DeployedService { spec: goal.spec, scale: desired.scale, has_failed };
+    let count =
+        ReplicaCount::new(goal.scale, desired.requirements.placement.spread.is_global, false);
+    let target = TargetService { spec: goal.spec, count, has_new_policies: false };
+    plan(Some(deployed), &target) != ServiceChange::Keep
+}
+
+/// Returns whether another numbered replica of the same service is starting. Replacing one of three
+/// replicas while another is missing would cost the group its majority.
+fn is_peer_starting(slots: &Slots, own: &Requirements) -> bool {
+    own.placement.spread.is_numbered
+        && slots.requested.iter().any(|(id, other)| {
+            other.requirements.name != own.name
+                && other.requirements.placement.spread.group == own.placement.spread.group
+                && progress(slots, *id) == Progress::Starting
+        })
+}
+
+/// Returns whether an earlier run of a job has yet to exit.
+fn would_overlap(slots: &Slots, job: &Goal) -> bool {
+    slots.assignment.instances().any(|(id, assigned)| {
+        let service = slots.requested.get(&id.spec).and_then(|other| other.requirements.service());
+        service == Some(&job.service) && (id.spec != job.spec || assigned.is_stopping())
+    })
+}
+
 /// Starts deploying one service, unless it must wait for another one.
 fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets: TargetSecrets) {
     let spec = goal.spec;
-    let desired = slots.requested[&goal.spec].clone();
-    let others = slots.requested.iter().filter(|(id, other)| {
-        **id != spec && other.scale > 0 && other.requirements.service() == Some(&goal.service)
-    });
-    let others: Vec<SpecId> = others.map(|(id, _)| *id).collect();
-    let ready = |spec: &SpecId| count_ready(slots, cluster, *spec);
-    let may_roll = goal.scale > 0 && !goal.is_job;
-    let old = others.iter().copied().max_by_key(ready).filter(|other| may_roll && ready(other) > 0);
-    let is_serving = ready(&spec) > 0;
-    let needs_restart = may_roll
-        && is_serving
-        && !desired.requirements.lifecycle.runs_once()
-        && planned_mut(slots, spec).secrets != secrets.fingerprint;
-    let is_restart_due = goal.restart > planned_mut(slots, spec).restart;
-    let assigned = slots.assignment.specs.get(&spec);
-    let is_running = is_serving
-        || assigned.is_some_and(|entry| {
-            entry.instances().any(AssignedInstance::counts_toward_scale)
-                && !has_failed(entry, &desired)
-        });
-    let needs_restart = needs_restart || is_restart_due && may_roll && is_running;
-    let to_replace = old.or(needs_restart.then_some(spec));
-
-    if must_wait_for_step(slots, &desired.requirements, to_replace.is_some()) {
+    let planned = *planned_mut(slots, spec);
+    let update = choose_update(slots, cluster, goal, &planned, secrets);
+    let requirements = &slots.requested[&spec].requirements;
+    let needs_rollout = matches!(update, Update::Replace(_) | Update::Restart { .. });
+    if must_wait_for_step(slots, requirements, needs_rollout)
+        || needs_rollout && is_peer_starting(slots, requirements)
+    {
         return;
     }
 
-    // Replacing one of three replicas while another is missing would cost the group its majority.
-    let spread = &desired.requirements.placement.spread;
-    let is_awaited = |(id, other): (&SpecId, &DesiredSpec)| {
-        other.requirements.name != desired.requirements.name
-            && other.requirements.placement.spread.group == spread.group
-            && progress(slots, *id) == Progress::Starting
-    };
-    if to_replace.is_some() && spread.is_numbered && slots.requested.iter().any(is_awaited) {
-        return;
-    }
-
-    for other in others {
-        if Some(other) != old && !has_completed(slots, other) {
+    for other in other_versions(slots, goal) {
+        if update != Update::Replace(other) && !has_completed(slots, other) {
             set_scale(slots, other, 0);
         }
     }
+    if goal.is_job && would_overlap(slots, goal) {
+        return;
+    }
 
-    let has_scale = if desired.requirements.placement.spread.is_global {
-        desired.scale.min(1) == goal.scale.min(1)
-    } else {
-        desired.scale == goal.scale
+    let is_scaled = match update {
+        Update::Replace(_) => false,
+        Update::Rerun => true,
+        Update::Restart { .. } | Update::Nothing => needs_scale(slots, cluster, goal),
     };
-    let is_failing = slots.assignment.specs.get(&spec).is_some_and(|entry| {
-        has_failed(entry, &desired)
-            && (!is_serving || entry.has_given_up || desired.requirements.lifecycle.runs_once())
-    });
-    let may_run_once = goal.is_from_files || count_completed(slots, spec) > 0;
-    let needs_scaling = old.is_none()
-        && (!has_scale || is_failing && goal.is_requested || is_restart_due && !needs_restart);
-    if needs_scaling {
-        set_scale(slots, spec, goal.scale);
-    }
-
     let now = slots.now;
-    slots.first_runs.retain(|id, until| now < *until && (*id != spec || to_replace.is_none()));
-    if needs_scaling && may_run_once && !is_serving {
-        slots.first_runs.insert(spec, now + Release::DEADLINE);
+    slots.first_runs.retain(|id, until| now < *until && (*id != spec || !needs_rollout));
+    if is_scaled {
+        start_instances(slots, cluster, goal);
     }
-
     switch_secrets(slots, spec, secrets);
-    let progress = match to_replace {
-        Some(old) => {
-            let is_in_place = old == spec && is_restart_due && goal.recreate.is_none();
-            start_step(slots, goal, old, is_in_place);
-            Progress::Replacing
-        }
+
+    let progress = match update {
+        Update::Replace(old) => start_step(slots, goal, old, false),
+        Update::Restart { is_in_place } => start_step(slots, goal, spec, is_in_place),
         // A deployment does not wait for the runs of a cron job.
-        None if goal.scale == 0 => Progress::Done,
-        None if needs_scaling || goal.sets_scale => Progress::Starting,
+        _ if goal.scale == 0 => Progress::Done,
+        _ if is_scaled || goal.sets_scale => Progress::Starting,
         // An unchanged service does not need all its instances to be ready, since a node may be
         // down.
-        None if !goal.is_requested || is_serving && !goal.is_job => Progress::Done,
-        None => Progress::Starting,
+        _ if !goal.is_requested => Progress::Done,
+        _ if !goal.is_job && count_ready(slots, cluster, spec) > 0 => Progress::Done,
+        _ => Progress::Starting,
     };
-
     let planned = planned_mut(slots, spec);
     planned.progress = progress;
-    planned.is_restarted |= needs_restart;
+    planned.is_restarted |= matches!(update, Update::Restart { .. });
     planned.restart = goal.restart;
     planned.recreate = goal.recreate;
+}
+
+/// Sets the scale of a goal's spec, without a rollout.
+fn start_instances(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
+    let may_run_once = goal.is_from_files || count_completed(slots, goal.spec) > 0;
+    if may_run_once && count_ready(slots, cluster, goal.spec) == 0 {
+        slots.first_runs.insert(goal.spec, slots.now + Release::DEADLINE);
+    }
+    set_scale(slots, goal.spec, goal.scale);
+
+    if goal.is_job && goal.scale > 0 {
+        let release = deployment_mut(slots).release.number;
+        let job = StartedJob { release, timeout: goal.plan.deadline, is_abandoned: false };
+        planned_mut(slots, goal.spec).job = Some(job);
+    }
 }
 
 /// Stops a service whose `pre_start` step needs a volume that allows only one writer. The service
@@ -1232,7 +1371,7 @@ fn free_volumes_for_pre_start(slots: &mut Slots, step: &Goal) {
 
 /// Asks the rollout controller to replace the spec `old` with the target spec. For a restart, both
 /// are the same spec. A restart in place stops each container, and then starts it again.
-fn start_step(slots: &mut Slots, goal: &Goal, old: SpecId, is_in_place: bool) {
+fn start_step(slots: &mut Slots, goal: &Goal, old: SpecId, is_in_place: bool) -> Progress {
     let before = &slots.requested[&old];
     let new = &slots.requested[&goal.spec];
     let mut plan = goal.plan.clone();
@@ -1244,11 +1383,12 @@ fn start_step(slots: &mut Slots, goal: &Goal, old: SpecId, is_in_place: bool) {
     } else if old != goal.spec
         && let Some(staged) = goal.staged_plan.clone()
     {
-        let RolloutPlan { strategy, pause_after, monitor, .. } = staged;
+        let RolloutPlan { strategy, pause_after, monitor, max_p99, .. } = staged;
         plan = RolloutPlan {
             strategy,
             pause_after,
             monitor,
+            max_p99,
             max_surge: plan.max_surge.max(1),
             ..plan
         };
@@ -1283,6 +1423,7 @@ fn start_step(slots: &mut Slots, goal: &Goal, old: SpecId, is_in_place: bool) {
         is_aborted: false,
         result: None,
     });
+    Progress::Replacing
 }
 
 /// Applies the result of a rollout step, if it has finished.

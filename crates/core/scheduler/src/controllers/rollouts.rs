@@ -277,6 +277,13 @@ impl Controller for Rollouts {
         results.into_iter().map(Effect::EndRollout).collect()
     }
 
+    /// A rollout that a client has requested must finish, and its result must be recorded.
+    fn delays_release(&self, slots: &Slots) -> bool {
+        let last = slots.assignment.rollouts.last();
+        let request = last.and_then(|rollout| self.requests.get(&rollout.id));
+        request.is_some_and(|(request, _)| !request.is_step)
+    }
+
     fn next_due(&self, slots: &Slots, cluster: &ClusterView) -> Option<Time> {
         // Deployments resume at the same time as rollouts.
         let has_updates = !self.requests.is_empty() || slots.assignment.is_applying();
@@ -315,7 +322,7 @@ impl Rollouts {
         let promotion = assignment
             .deployment
             .as_ref()
-            .and_then(|deployment| self.step_commands.get(&deployment.release.request))
+            .and_then(|deployment| self.step_commands.get(&deployment.release.record))
             .filter(|command| command.action == RolloutAction::Promote)
             .map(|command| RolloutCommand { number: u32::MAX - 1, ..*command });
         for step in assignment.deployment.iter().flat_map(Deployment::active_steps) {

@@ -187,6 +187,8 @@ const MASS_FAILURE_TIMEOUT: SimTime = secs(20);
 const LEASE_TTL: SimTime = secs(16);
 /// Maximum restart backoff for an instance that was killed externally.
 pub(super) const BACKOFF_MAX: SimTime = secs(72);
+/// How long the cluster may take to replace the instances of a machine that has lost power.
+const DEAD_NODE_TIMEOUT: SimTime = secs(8);
 /// How long the cluster waits for a daemon to restart while its machine still responds.
 const RESTART_TIMEOUT: SimTime = secs(15 + 4);
 /// How long the cluster waits for a daemon to restart, plus the time for its leases to expire.
@@ -273,7 +275,10 @@ pub(super) fn may_be_delayed(world: &World, id: SpecId, spec: &SimulatedSpec) ->
         // A node that lost its records cannot confirm that an instance has exited, so the lease has
         // to expire first.
         let is_unsure = machine.lost_records.is_some() && spec.descriptor.is_exclusive();
-        !machine.is_up() && since < restart + world.profile_delay()
+        // Only a machine that still responds gets time to restart its daemon.
+        let is_dead = !machine.is_powered && !spec.descriptor.is_exclusive();
+        !machine.is_up()
+            && since < if is_dead { DEAD_NODE_TIMEOUT } else { restart } + world.profile_delay()
             || is_unsure && since < LEASE_TIMEOUT.since(secs(15))
     };
 

@@ -128,18 +128,18 @@ impl AllOrNothing {
         let mut has_exact_scales = true;
         let candidates: Vec<Option<&Release>> = match result {
             DeploymentResult::Failed(_)
-                if !submitted[position(deployment.release.request)?].1.changes_definition =>
+                if !submitted[position(deployment.release.record)?].1.changes_definition =>
             {
                 has_exact_scales = false;
-                vec![Some(&submitted[position(deployment.release.request)?].1)]
+                vec![Some(&submitted[position(deployment.release.record)?].1)]
             }
             DeploymentResult::Succeeded => {
-                vec![Some(&submitted[position(deployment.release.request)?].1)]
+                vec![Some(&submitted[position(deployment.release.record)?].1)]
             }
             DeploymentResult::RolledBack(_) => {
                 let releases = view.objects.releases(&project_name());
                 let last_success = releases.succeeded().find(|(id, _)| **id < deployment.release);
-                let last_success = last_success.and_then(|(id, _)| position(id.request));
+                let last_success = last_success.and_then(|(id, _)| position(id.record));
                 let later =
                     submitted[last_success.unwrap_or(0)..].iter().map(|(_, release)| release);
                 has_exact_scales = !later.clone().any(|release| {
@@ -186,8 +186,7 @@ impl AllOrNothing {
         };
         let is_fully_applied = |release: &Option<&Release>| {
             let services = || release.iter().flat_map(|release| &release.services);
-            let is_operation = release
-                .is_some_and(|release| release.kind.is_operation() && release.inherits.is_none());
+            let is_operation = release.is_some_and(|release| release.kind.is_operation());
             let wanted = release.and_then(|release| release.secrets.values().next());
             running.keys().all(|name| services().any(|service| service.0 == name))
                 && services().all(|(name, service)| match running.get(name.as_str()) {
@@ -245,7 +244,7 @@ fn check_automatic_rollbacks(view: &View) -> Option<String> {
 
         let is_valid = matches!(failed.verdict.as_ref()?.1, Verdict::Failed { .. })
             && failed.rolls_back
-            && failed.reverts.is_none()
+            && !matches!(failed.kind, ReleaseKind::Rollback(_))
             && succeeded.iter().filter(|other| other.reverts == rollback.reverts).count() == 1
             && SERVICES.iter().all(is_correct);
         (!is_valid).then(|| format!("{rollback:?} is not a valid rollback of {failed:?}"))
@@ -265,7 +264,7 @@ impl Checker for UniqueNumbers {
         let mut numbers = SortedSet::new();
         for (request, release) in &world.history.releases {
             let has_result =
-                known.iter().any(|(id, known)| id.request == *request && known.finished.is_some());
+                known.iter().any(|(id, known)| id.record == *request && known.finished.is_some());
             if release.kind == ReleaseKind::Purge {
                 numbers.clear();
             } else if has_result && world.counted(!numbers.insert(release.number)) {

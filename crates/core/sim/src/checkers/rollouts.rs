@@ -136,13 +136,14 @@ impl Checker for KeepsCapacity {
 /// deployment and all unfinished ones.
 fn min_replicas(world: &World, view: &View, service: &str) -> u32 {
     let known = view.objects.releases(&project_name());
-    let last = known.succeeded().next().map(|(id, _)| id.request);
-    let has_failed =
-        |id: &RequestId| {
-            known.0.iter().any(|(release_id, release)| {
-                release_id.request == *id && release.finished.is_some()
-            }) && last != Some(*id)
-        };
+    let last = known.succeeded().next().map(|(id, _)| id.record);
+    let has_failed = |id: &RequestId| {
+        known
+            .0
+            .iter()
+            .any(|(release_id, release)| release_id.record == *id && release.finished.is_some())
+            && last != Some(*id)
+    };
 
     let releases =
         world.history.releases.iter().skip_while(|release| last.is_some_and(|id| release.0 != id));

@@ -21,6 +21,7 @@ mod recovery;
 mod redundancy;
 pub(crate) mod replication;
 mod rollouts;
+mod sequences;
 mod shutdowns;
 mod spread;
 mod subnets;

@@ -1,12 +1,12 @@
 //! Tests that the cluster rolls back a release that fails after its deployment, and no other.
 //! `front` has the routes and never changes, like nginx in front of `api`.
 
-use conduct_model::{ProjectName, RequestCounts, SpecId, TimeSpan, Traffic, WallTime};
+use conduct_model::{ProjectName, RequestCounts, RequestId, SpecId, TimeSpan, Traffic};
 use conduct_node::{
-    Command, DeploymentResult, Measure, ProjectChange, Quota, Release, ReleaseKind, ReleaseRequest,
+    Command, Definition, DeploymentResult, Measure, ProjectChange, Quota, Release, ReleaseKind,
     Secret, Verdict, View,
 };
-use conduct_sim::projects::PROJECT;
+use conduct_sim::projects::{PROJECT, operator_edit};
 use conduct_sim::{ExitKind, Sim, millis, secs};
 
 use super::projects::{PreparedProject, prepare};
@@ -96,26 +96,19 @@ impl Shop {
     }
 
     #[track_caller]
-    fn submit(&mut self, request: ReleaseRequest) {
-        let id = self.sim.apply(self.node, request).expect("the release is admitted");
+    fn operate(&mut self, change: &ProjectChange) {
+        let id = self.sim.change_project(self.node, change).expect("the release is admitted");
         self.serve_until(60, |shop| {
-            shop.view().objects.releases(&name()).succeeded().any(|(done, _)| done.request == id)
+            shop.view().objects.releases(&name()).succeeded().any(|(_, done)| done.request == id)
         });
     }
 
     #[track_caller]
-    fn up(&mut self, adjust: impl FnOnce(&mut ReleaseRequest)) {
+    fn up(&mut self, adjust: impl FnOnce(&mut Definition)) {
         let mut request = self.sim.release_request(&self.project.specs, self.project.secret);
         request.services.values_mut().for_each(|service| service.monitor = self.monitor);
         adjust(&mut request);
-        self.submit(request);
-    }
-
-    #[track_caller]
-    fn operate(&mut self, change: &ProjectChange) {
-        let request =
-            self.view().change_request(&name(), change, String::new(), WallTime::default());
-        self.submit(request.expect("the change is valid"));
+        self.operate(&ProjectChange::Up(Box::new(request)));
     }
 
     fn crash(&mut self, spec: SpecId) {
@@ -145,8 +138,8 @@ fn errors_on_a_route_of_an_unchanged_service_roll_back_code_and_secrets() {
     shop.serve_until(20, |shop| shop.reverted() == [3]);
     assert_eq!(shop.running("api"), good);
     assert_eq!(shop.view().objects.version::<Secret>("store/password"), Some(secret));
-    let plain =
-        shop.view().rollback_request(&name(), None, None, String::new(), WallTime::default());
+    let rollback = operator_edit(ProjectChange::Rollback { service: None, to: None });
+    let plain = shop.view().edit(&name(), RequestId::from_u128(1), &rollback);
     assert_eq!(plain.expect("an earlier release").kind, ReleaseKind::Rollback(1));
 
     shop.serve_until(130, |shop| shop.verdict(2) == Some(Verdict::Passed));

@@ -1,13 +1,12 @@
 //! Tests for autoscaling and schedules, including owner failures.
 
 use conduct_model::{
-    ProjectName, RequestId, Restart, ServiceInfo, SpecId, TimeSpan, Traffic, WallTime,
-    service_spec_name,
+    ProjectName, Restart, ServiceInfo, SpecId, TimeSpan, Traffic, WallTime, service_spec_name,
 };
 use conduct_node::{
     Autoscaling, Command, CronPolicy, DeploymentResult, Policies, ProjectChange, RunState,
-    rollout_name,
 };
+use conduct_sim::projects::operator_edit;
 use conduct_sim::{ExitKind, Sim, SimTime, SpecBuilder, millis, new_spec, secs};
 
 fn service(sim: &mut Sim, project: &str, name: &str) -> SpecBuilder {
@@ -25,8 +24,8 @@ fn deploy(sim: &mut Sim, builder: SpecBuilder, replicas: u32, policies: Policies
     sim.until(secs(60), "a successful release", |world| {
         let view = world.view(0).expect("the daemon is running");
         let releases = view.objects.releases(&project);
-        releases.0.iter().any(|(known, release)| {
-            known.request == id
+        releases.0.iter().any(|(_, release)| {
+            release.request == id
                 && matches!(release.finished, Some((_, DeploymentResult::Succeeded)))
         })
     });
@@ -54,13 +53,8 @@ fn autoscaled_service() -> (Sim, SpecId) {
 
 fn stop_autoscaled_service(sim: &mut Sim, node: usize) {
     let project: ProjectName = "auto".parse().expect("valid name");
-    let view = sim.view(node).expect("the daemon is running");
-    let stop = ProjectChange::Stop(Vec::new());
-    let release = view
-        .change_request(&project, &stop, "operator".to_owned(), WallTime::default())
-        .and_then(|request| view.admit_release(&project, request))
-        .expect("the release is admitted");
-    sim.command(node, Command::set(&rollout_name(&project, RequestId::from_u128(1)), &release));
+    let edit = Box::new(operator_edit(ProjectChange::Stop(Vec::new())));
+    sim.command(node, Command::Edit { project, edit });
 }
 
 fn send_requests(sim: &mut Sim, node: usize, web: SpecId, rate: u64, seconds: u32) {

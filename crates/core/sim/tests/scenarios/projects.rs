@@ -4,14 +4,14 @@
 use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
     RateLimit, Replica, RequestId, Restart, RolloutPlan, SortedMap, SpecId, Strategy, TimeSpan,
-    WallTime,
+    Traffic,
 };
 use conduct_node::{
-    Command, CommandRejection, DeploymentFailure, DeploymentResult, DeploymentStage,
-    FinishedRollout, ProjectChange, Recreate, Release, ReleaseKind, ReleaseRequest, Reply,
-    RolloutAction, RolloutCommand, Secret, View,
+    Command, CommandRejection, Definition, DeploymentFailure, DeploymentResult, DeploymentStage,
+    FinishedRollout, ProjectChange, Recreate, Release, Reply, RolloutAction, RolloutCommand,
+    Secret, View,
 };
-use conduct_sim::projects::{PROJECT, SERVICES};
+use conduct_sim::projects::{PROJECT, SERVICES, operator_edit};
 use conduct_sim::{ExitKind, Request, Sim, Start, World, millis, new_spec, secs};
 
 pub(crate) type ServiceSpecs = SortedMap<&'static str, (SpecId, u32)>;
@@ -39,19 +39,14 @@ fn view(world: &World) -> View {
 }
 
 fn finish(sim: &mut Sim, id: RequestId) -> DeploymentResult {
-    let result = |world: &World| {
-        let mut views = (0..world.machines.len()).filter_map(|node| world.view(node));
-        views.find_map(|node_view| {
-            Some(node_view.objects.get::<Release>(&format!("{PROJECT}/{id}"))?.finished?.1)
-        })
-    };
+    let result = |world: &World| Some(world.release_of(id)?.1.finished?.1);
     sim.until(secs(120), "a result", |world| result(world).is_some());
     let result = result(sim).expect("the deployment has finished");
     sim.run(secs(1));
     result
 }
 
-fn deploy(sim: &mut Sim, request: ReleaseRequest) -> DeploymentResult {
+fn deploy(sim: &mut Sim, request: Definition) -> DeploymentResult {
     let id = sim.apply(0, request).expect("the deployment is admitted");
     finish(sim, id)
 }
@@ -409,10 +404,7 @@ fn rollback_skips_jobs_and_old_deployments_are_pruned() {
     }
 
     let name = PROJECT.parse().expect("valid name");
-    let request = view(&sim)
-        .rollback_request(&name, None, None, String::new(), WallTime::default())
-        .expect("an earlier release");
-    assert_eq!(deploy(&mut sim, request), DeploymentResult::Succeeded);
+    change(&mut sim, &ProjectChange::Rollback { service: None, to: None });
     let (job, _) = all[9].specs.remove("migrate").expect("a job");
     assert_runs(&sim, &all[9]);
     assert_eq!((view(&sim).services(&name)["migrate"], sim.starts(job).len()), (job, 1));
@@ -421,8 +413,7 @@ fn rollback_skips_jobs_and_old_deployments_are_pruned() {
     };
     assert_eq!(counts(view(&sim)), [10, 9 * 5, 9 + 1]);
 
-    let down = sim.release_request(&ServiceSpecs::new(), all[0].secret);
-    sim.apply(0, down).expect("the deployment is admitted");
+    sim.change_project(0, &ProjectChange::Purge).expect("the deployment is admitted");
     sim.until(secs(20), "only the secret is left", |world| counts(view(world)) == [0, 0, 1]);
     sim.run(secs(2));
     assert!(view(&sim).deployments.is_empty());
@@ -460,8 +451,7 @@ fn failed_first_deployment_keeps_healthy_services_until_down() {
     assert!(matches!(apply(&mut sim, &first), DeploymentResult::Failed(_)));
     assert_eq!(["db", "api", "worker"].map(|name| sim.ready(first.specs[name].0)), [1, 2, 2]);
 
-    let down = sim.release_request(&ServiceSpecs::new(), first.secret);
-    sim.apply(0, down).expect("the deployment is admitted");
+    sim.change_project(0, &ProjectChange::Purge).expect("the deployment is admitted");
     sim.until(secs(20), "nothing is left", |world| view(world).specs.is_empty());
 }
 
@@ -539,8 +529,7 @@ fn one_off_job_survives_a_deployment_and_is_stopped_by_down() {
     assert_eq!(apply(&mut sim, &first), DeploymentResult::Succeeded);
     assert_eq!(sim.ready(job), 1);
 
-    let down = sim.release_request(&ServiceSpecs::new(), first.secret);
-    sim.apply(0, down).expect("the deployment is admitted");
+    sim.change_project(0, &ProjectChange::Purge).expect("the deployment is admitted");
     sim.until(secs(20), "nothing runs", |world| world.running().next().is_none());
     sim.run(secs(10));
     assert_eq!(sim.starts(job).len(), 1);
@@ -582,18 +571,129 @@ fn stop_start_and_restart_follow_dependencies_and_skip_jobs_and_unused_services(
     assert_eq!(specs.map(|spec| sim.starts(spec).len()), [3, 2, 6, 6, 3]);
 }
 
-#[test]
-fn only_one_of_two_simultaneous_releases_takes_effect() {
-    let (mut sim, project) = running_project(21);
-    let ids = [(0, "api"), (1, "front")].map(|(node, name)| {
-        sim.change_project(node, &scale(name, 3)).expect("the change is admitted")
-    });
-    sim.run(secs(10));
+fn add_api_replica() -> ProjectChange {
+    ProjectChange::Run { service: "api".to_owned(), scale: None, offset: 1 }
+}
 
-    let exists =
-        ids.map(|id| view(&sim).objects.get::<Release>(&format!("{PROJECT}/{id}")).is_some());
-    assert_ne!(exists[0], exists[1]);
-    assert_eq!(["api", "front"].map(|name| sim.ready(project.specs[name].0) == 3), exists);
+#[test]
+fn an_edit_does_not_start_a_spec_that_its_node_has_not_checked() {
+    let (mut sim, first) = running_project(23);
+    let second = prepare(&mut sim, "");
+    assert_eq!(apply(&mut sim, &second), DeploymentResult::Succeeded);
+
+    let mut edit = Box::new(operator_edit(add_api_replica()));
+    edit.checked_specs.push(first.specs["api"].0);
+    let reply =
+        sim.command(1, Command::Edit { project: PROJECT.parse().expect("valid name"), edit });
+    assert_eq!(
+        reply,
+        Reply::Rejected(CommandRejection::Edit(conduct_node::AdmissionError::Outdated))
+    );
+}
+
+fn make_slow(sim: &mut Sim, job: SpecId) {
+    let exit = (secs(15)..secs(16), ExitKind::Code(0));
+    sim.history.specs.get_mut(&job).expect("a spec").behavior.exits = Some(exit);
+}
+
+#[test]
+fn the_next_run_of_a_job_waits_for_the_lease_of_one_on_a_partitioned_node() {
+    let (mut sim, _) = running_project(26);
+    let [second, third] = [(); 2].map(|()| prepare(&mut sim, ""));
+    let [job, next] = [&second, &third].map(|project| project.specs["migrate"].0);
+    make_slow(&mut sim, job);
+    let request = sim.release_request(&second.specs, second.secret);
+    sim.apply(0, request).expect("the deployment is admitted");
+    sim.until(secs(20), "the job runs", |world| world.running_of(job).count() == 1);
+
+    let node = sim.starts(job)[0];
+    let others = sim.others(&[node]);
+    sim.partition(&[node], &others);
+    let request = sim.release_request(&third.specs, third.secret);
+    sim.apply(others[0], request).expect("the deployment is admitted");
+    sim.until(secs(60), "the next job runs", |world| world.running_of(next).count() == 1);
+    assert_eq!(sim.running_of(job).count(), 0, "{}", sim.timeline());
+}
+
+#[test]
+fn an_abort_stops_a_job_that_is_running_again() {
+    // The job ends up stopped, which is neither the old nor the new release.
+    let mut sim = Sim::with_seed(24).only_rules(&["release numbers are unique"]).start();
+    let project = prepare(&mut sim, "");
+    assert_eq!(apply(&mut sim, &project), DeploymentResult::Succeeded);
+    let job = project.specs["migrate"].0;
+    make_slow(&mut sim, job);
+    let id = sim.change_project(0, &ProjectChange::Start(vec!["migrate".to_owned()])).unwrap();
+    sim.until(secs(5), "the job runs", |world| world.running_of(job).count() == 1);
+
+    let record = sim.release_of(id).expect("a release").0.record;
+    let abort = RolloutCommand { number: 1, action: RolloutAction::Abort };
+    sim.command(0, Command::set(&format!("{PROJECT}/{record}"), &abort));
+    assert_eq!(finish(&mut sim, id), DeploymentResult::RolledBack(DeploymentFailure::Aborted));
+    assert_eq!(sim.running_of(job).count(), 0);
+}
+
+#[test]
+fn a_rollback_waits_for_a_job_and_a_restart_meanwhile_keeps_the_old_count() {
+    let (mut sim, first) = running_project(25);
+    let mut second = prepare(&mut sim, "worker");
+    second.specs.insert("db", (first.specs["db"].0, 2));
+    let job = second.specs["migrate"].0;
+    make_slow(&mut sim, job);
+    let request = sim.release_request(&second.specs, first.secret);
+    sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(secs(1));
+    let only_job = ProjectChange::Rollback { service: Some("migrate".to_owned()), to: Some(1) };
+    assert_eq!(sim.change_project(0, &only_job), None);
+    sim.until(secs(20), "the rollback starts", |world| {
+        view(world).deployments.values().any(conduct_node::Deployment::is_rolling_back)
+    });
+    sim.run(secs(5));
+    assert_eq!(sim.running_of(job).count(), 1);
+    assert_eq!(sim.change_project(0, &ProjectChange::Stop(vec!["migrate".to_owned()])), None);
+
+    change(&mut sim, &ProjectChange::Restart(vec!["db".to_owned()]));
+    assert_runs(&sim, &first);
+}
+
+#[test]
+fn simultaneous_edits_through_all_nodes_take_effect_one_after_another() {
+    let (mut sim, project) = running_project(21);
+    let add = add_api_replica();
+    let ids =
+        [0, 1, 2, 0, 1, 2].map(|node| sim.change_project(node, &add).expect("it is admitted"));
+    sim.run(secs(20));
+
+    let mut numbers = ids.map(|id| sim.release_of(id).expect("a release").1.number);
+    numbers.sort_unstable();
+    assert_eq!((numbers, sim.ready(project.specs["api"].0)), ([2, 3, 4, 5, 6, 7], 8));
+}
+
+#[test]
+fn an_edit_is_applied_once_whenever_its_owner_is_cut_off() {
+    for step in 0..40 {
+        let (mut sim, project) = running_project(step);
+        let owner = *sim.events("owning").last().expect("an owner");
+        let others = sim.others(&[owner]);
+        let request = RequestId::from_u128(7);
+        let mut edit = Box::new(operator_edit(add_api_replica()));
+        edit.checked_specs.push(project.specs["api"].0);
+        let add =
+            || Command::Edit { project: PROJECT.parse().expect("valid name"), edit: edit.clone() };
+
+        sim.send_request_once(others[0], request, add());
+        sim.run(conduct_sim::micros(step * 400));
+        sim.partition(&[owner], &others);
+        sim.run(secs(20));
+        sim.send_request_once(others[1], request, add());
+        sim.run(secs(10));
+        sim.heal();
+        sim.run(secs(30));
+
+        let history = view(&sim).objects.releases(&PROJECT.parse().expect("valid name")).0;
+        let counts = (history.len(), sim.ready(project.specs["api"].0));
+        assert_eq!(counts, (2, 3), "{history:?}\n{}", sim.timeline());
+    }
 }
 
 #[test]
@@ -610,22 +710,12 @@ fn scaling_continues_a_deployment_but_never_revives_a_failed_one() {
     let third = prepare(&mut sim, "front");
     let request = sim.release_request(&third.specs, third.secret);
     let id = sim.apply(0, request).expect("the deployment is admitted");
-    sim.run(secs(1));
-    let name = PROJECT.parse().expect("valid name");
-    let stale = view(&sim);
-    let late = stale.change_request(&name, &scale("api", 1), String::new(), WallTime::default());
-    let late = late
-        .and_then(|request| stale.admit_release(&name, request))
-        .expect("the change is admitted");
-
     sim.until(secs(60), "the rollback starts", |world| {
-        matches!(view(world).deployments[&name].stage, DeploymentStage::RollingBack(_))
+        view(world).deployments.values().any(conduct_node::Deployment::is_rolling_back)
     });
-    assert_eq!(sim.change_project(0, &scale("api", 1)), None);
-    let record = format!("{PROJECT}/{}", RequestId::from_u128(1));
-    sim.command(0, Command::set(&record, &late));
+    change(&mut sim, &scale("api", 1));
     assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)));
-    assert_eq!(view(&sim).objects.get::<Release>(&record), None);
+    second.specs.get_mut("api").expect("a service").1 = 1;
     assert_runs(&sim, &second);
 }
 
@@ -657,7 +747,8 @@ fn a_waiting_canary_survives_its_owner_and_its_policies_apply_only_after_promoti
         assert_eq!(view(&sim).objects.rate_limits().count(), 0);
 
         let command = RolloutCommand { number: 1, action };
-        sim.command((owner + 1) % 3, Command::set(&format!("{PROJECT}/{id}"), &command));
+        let record = sim.release_of(id).expect("a release").0.record;
+        sim.command((owner + 1) % 3, Command::set(&format!("{PROJECT}/{record}"), &command));
         let (result, project, limits) = match action {
             RolloutAction::Promote => (DeploymentResult::Succeeded, &second, 1),
             _ => (DeploymentResult::RolledBack(DeploymentFailure::Aborted), &first, 0),
@@ -666,6 +757,28 @@ fn a_waiting_canary_survives_its_owner_and_its_policies_apply_only_after_promoti
         assert_runs(&sim, project);
         assert_eq!(view(&sim).objects.rate_limits().count(), limits);
     }
+}
+
+#[test]
+fn a_canary_that_exceeds_its_latency_limit_is_rolled_back() {
+    let (mut sim, first) = running_project(7);
+    let second = prepare(&mut sim, "");
+    let mut request = sim.release_request(&second.specs, second.secret);
+    let strategy =
+        Strategy::Canary { steps: vec![50], interval: TimeSpan::secs(5), is_sticky: false };
+    let plan = RolloutPlan { strategy, max_p99: Some(TimeSpan::millis(500)), ..Default::default() };
+    request.services.get_mut("front").unwrap().policies.rollout = Some(plan);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+
+    let canary = second.specs["front"].0;
+    sim.until_ready(canary, 1, secs(60));
+    sim.run(secs(1));
+    let latencies = [(Traffic::bucket(TimeSpan::secs(2)), 100)].into();
+    let traffic = Traffic { requests: 100, latencies, ..Traffic::default() };
+    sim.command(0, Command::Traffic(vec![(canary, traffic)]));
+
+    assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)));
+    assert_runs(&sim, &first);
 }
 
 #[test]
@@ -704,10 +817,7 @@ fn a_pre_start_step_gets_the_volume_of_its_service_and_runs_only_for_a_new_versi
     assert!(matches!(up(&mut sim, broken_step, old), DeploymentResult::RolledBack(_)));
     assert_eq!((sim.starts(broken_step).len(), sim.ready(new)), (1, 1));
 
-    let project = PROJECT.parse().unwrap();
-    let rollback =
-        view(&sim).rollback_request(&project, None, None, String::new(), WallTime::default());
-    assert_eq!(deploy(&mut sim, rollback.unwrap()), DeploymentResult::Succeeded);
+    change(&mut sim, &ProjectChange::Rollback { service: None, to: None });
     assert_eq!((sim.starts(step).len(), sim.ready(old)), (2, 1));
 }
 
@@ -733,14 +843,10 @@ fn stop_after_a_failed_deployment_is_no_rollback_target() {
         let first = prepare(&mut sim, broken);
         assert_eq!(apply(&mut sim, &first) == DeploymentResult::Succeeded, broken.is_empty());
 
-        let name = PROJECT.parse().expect("valid name");
-        let stop = ProjectChange::Stop(Vec::new());
-        let request = view(&sim).change_request(&name, &stop, String::new(), WallTime::default());
-        assert_eq!(deploy(&mut sim, request.expect("a valid change")), DeploymentResult::Succeeded);
+        change(&mut sim, &ProjectChange::Stop(Vec::new()));
 
-        let rollback =
-            view(&sim).rollback_request(&name, None, Some(2), String::new(), WallTime::default());
-        assert_eq!(rollback.is_ok(), broken.is_empty());
+        let rollback = ProjectChange::Rollback { service: None, to: Some(2) };
+        assert_eq!(sim.change_project(0, &rollback).is_some(), broken.is_empty());
     }
 }
 
@@ -784,11 +890,11 @@ fn a_stop_timeout_replaces_the_grace_period_for_one_release() {
     for (timeout, expected) in [(Some(1), 1), (Some(40), 40), (None, 20)] {
         assert_eq!(apply(&mut sim, &project), DeploymentResult::Succeeded);
         let name = PROJECT.parse().expect("valid name");
-        let stop = ProjectChange::Stop(Vec::new());
-        let request = view(&sim).change_request(&name, &stop, String::new(), WallTime::default());
-        let request = request.expect("the change is admitted");
+        let mut stop = operator_edit(ProjectChange::Stop(Vec::new()));
+        stop.stop_timeout = timeout.map(TimeSpan::secs);
         let due = sim.now + secs(expected);
-        deploy(&mut sim, ReleaseRequest { stop_timeout: timeout.map(TimeSpan::secs), ..request });
+        let id = sim.submit_edit(0, name, stop).expect("the change is admitted");
+        finish(&mut sim, id);
         assert!((due..due + secs(8)).contains(&sim.now), "{}", sim.timeline());
     }
 }
@@ -868,11 +974,7 @@ fn anonymous_volumes_survive_updates_and_rollbacks_until_they_are_renewed_or_rem
     }
 
     let before = data(&sim, &project);
-    let down = ReleaseRequest {
-        kind: ReleaseKind::Down,
-        ..sim.release_request(&SortedMap::new(), project.secret)
-    };
-    assert_eq!(deploy(&mut sim, down), DeploymentResult::Succeeded);
+    change(&mut sim, &ProjectChange::Down);
     assert_eq!(apply(&mut sim, &project), DeploymentResult::Succeeded);
     assert_ne!(data(&sim, &project)[0].1, before[0].1);
 }

@@ -352,7 +352,7 @@ async fn restore_spec(
         while let Some((&down, _)) =
             releases.current().filter(|(_, release)| release.kind.is_down())
         {
-            app.send(Command::delete::<Release>(&rollout_name(project, down.request))).await?;
+            app.send(Command::delete::<Release>(&rollout_name(project, down.record))).await?;
             releases.0.remove(&down);
         }
     }

@@ -33,7 +33,7 @@ use crate::automation::successor::{Successor, to_login};
 use crate::automation::webhooks::{TagPattern, Trigger, TriggerCall, TriggerStatus};
 use crate::bundles::routes::read_spec;
 use crate::bundles::uploads::{self, Archives};
-use crate::projects::routes::change_services;
+use crate::projects::routes::change_project;
 use crate::rollouts;
 
 const CONCURRENT_DEPLOYS_MAX: usize = 2;
@@ -225,13 +225,9 @@ impl Triggers {
 
         if let Some(name) = descriptor.service() {
             // Pulling takes time, and the new spec has the settings from before it.
-            let change = |view: &View| {
-                if is_deploying(view, service) || running_spec(view, service)?.0 != old {
-                    return Err(ApiError::conflict("another deployment started in the meantime"));
-                }
-                Ok(ProjectChange::Deploy([(name.to_owned(), new)].into()))
-            };
-            change_services(app, client, project, None, change).await?;
+            let change =
+                ProjectChange::Deploy { service: name.to_owned(), spec: new, replaces: Some(old) };
+            change_project(app, client, project.as_str(), change, None).await?;
         } else {
             // Admission makes the same check for a rollout that is not queued.
             let options = RolloutStart {

@@ -242,7 +242,7 @@ fn release_failure(
         .0
         .iter()
         .rfind(|(_, release)| release.by == Author::TRIGGER && deploys_image(release))?;
-    let described = describe_release(view, project, id.request, release);
+    let described = describe_release(view, project, id.record, release);
     described.failure.is_some().then_some(described.message)
 }
 

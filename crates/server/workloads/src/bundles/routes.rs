@@ -11,7 +11,7 @@ use bytes::Bytes;
 use conduct_access::secrets::check_secrets_are_set;
 use conduct_access::{claims, quotas};
 use conduct_api::{Accepted, Bundle, Diagnosis, NodeDiagnosis, ScaleQuery, Variable, paths};
-use conduct_base::app::{App, PerView, UNREADABLE, find_spec, host_of, schedule_of};
+use conduct_base::app::{App, PerView, UNREADABLE, current_view, find_spec, host_of, schedule_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::node::random_id;
@@ -40,7 +40,7 @@ use tokio_util::io::ReaderStream;
 use crate::bundles::describe::describe_bundle;
 use crate::instances::checks::add_checks;
 use crate::previews::isolation;
-use crate::projects::routes::change_services;
+use crate::projects::routes::change_project;
 
 /// Chunk size for streaming an archive in a response.
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -283,32 +283,18 @@ fn service_change(
             "affinity and takeOver do not apply to Compose services\nset placement and routes in the Compose file",
         ));
     }
-    let Some((name, _)) = view.services(project).into_iter().find(|(_, id)| *id == bundle) else {
+    let Some((service, _)) = view.services(project).into_iter().find(|(_, id)| *id == bundle)
+    else {
         return Err(ApiError::conflict(format_args!(
             "{} is not in the current release of {project}\nuse conduct up or conduct rollback",
             bundle.short()
         )));
     };
 
-    let loaded = &view.specs[&bundle];
-    let releases = view.objects.releases(project);
-    let service = releases.current().and_then(|(_, release)| release.services.get(&name));
-    let scale = match (query.scale, query.scale_offset) {
-        (Some(scale), None) => scale,
-        (None, Some(by)) => {
-            service.map_or(0, conduct_node::ProjectService::scale).saturating_add_signed(by)
-        }
-        _ => return Err(ApiError::malformed("specify either scale or scaleOffset")),
-    };
-    let is_global =
-        loaded.descriptor.as_ref().is_some_and(|descriptor| descriptor.placement.spread.is_global);
-    Ok(match scale {
-        0 => ProjectChange::Stop(vec![name]),
-        1 if is_global || service.is_some_and(|service| service.is_job) => {
-            ProjectChange::Start(vec![name])
-        }
-        _ => ProjectChange::Scale([(name, scale)].into()),
-    })
+    if query.scale.is_some() == query.scale_offset.is_some() {
+        return Err(ApiError::malformed("specify either scale or scaleOffset"));
+    }
+    Ok(ProjectChange::Run { service, scale: query.scale, offset: query.scale_offset.unwrap_or(0) })
 }
 
 async fn scale(
@@ -325,8 +311,8 @@ async fn scale(
 
     if let Some((project, _)) = view.project_service(bundle) {
         let request_id = client.request.to_string();
-        let change = |view: &View| service_change(view, project, bundle, &query);
-        if let Err(error) = change_services(&app, client, project, None, change).await
+        let change = service_change(&*current_view(&app).await?, project, bundle, &query)?;
+        if let Err(error) = change_project(&app, client, project.as_str(), change, None).await
             && error.code != "unchanged"
         {
             return Err(error);

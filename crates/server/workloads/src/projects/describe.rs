@@ -2,15 +2,15 @@
 
 use conduct_api as api;
 use conduct_api::{
-    MonitoringState, ProjectRelease, ReleaseService, ReleaseState, ServiceAction, ServiceProgress,
-    ServiceState, Timestamp,
+    MonitoringState, ProjectRelease, ReleaseService, ReleaseState, ServiceProgress, ServiceState,
+    Timestamp,
 };
 use conduct_base::app::host_of;
 use conduct_base::client::Client;
 use conduct_model::{ProjectName, RequestId, ServiceInfo, SortedMap, SpecId};
 use conduct_node::{
     DeploymentFailure, DeploymentResult, DeploymentStage, Progress, Release, ReleaseHistory,
-    ReleaseKind, RolloutCommand, ServiceChange, Verdict, View, rollout_name,
+    ReleaseKind, RolloutCommand, Verdict, View, rollout_name,
 };
 
 /// Returns whether a project exists and is within the client's scope.
@@ -97,6 +97,7 @@ pub(crate) fn describe(view: &View, project: &ProjectName) -> api::Project {
             scale: spec.scale(),
             ready,
             state,
+            has_failed: spec.has_failed(),
             problem: if spec.scale() > 0 { spec.error.clone() } else { None },
             is_job: applied.is_some_and(|entry| entry.is_job),
             policies: applied
@@ -112,7 +113,7 @@ pub(crate) fn describe(view: &View, project: &ProjectName) -> api::Project {
     };
 
     let history =
-        releases.0.iter().map(|(id, release)| describe_release(view, project, id.request, release));
+        releases.0.iter().map(|(id, release)| describe_release(view, project, id.record, release));
     api::Project {
         name: project.to_string(),
         preview: conduct_base::previews::describe(view, project.as_str()).map(Box::new),
@@ -166,7 +167,7 @@ pub fn describe_release(
     release: &Release,
 ) -> ProjectRelease {
     let host = |node| host_of(view, node);
-    let current = view.deployments.get(project).filter(|status| status.release.request == id);
+    let current = view.deployments.get(project).filter(|status| status.release.record == id);
     // A deployment only counts as finished once its result has been recorded.
     let stage = match (&release.finished, current.map(|status| &status.stage)) {
         (Some((_, result)), _) => DeploymentStage::Ended(result.clone()),
@@ -229,14 +230,7 @@ pub fn describe_release(
             is_restarted: entry.restart > 0,
             is_job: entry.is_job,
             is_scheduled: entry.policies.schedule.is_some() && !entry.is_stopped,
-            action: match entry.change {
-                ServiceChange::Create => ServiceAction::Create,
-                ServiceChange::Replace => ServiceAction::Replace,
-                ServiceChange::Scale => ServiceAction::Scale,
-                ServiceChange::Retry => ServiceAction::Retry,
-                ServiceChange::Update => ServiceAction::Update,
-                ServiceChange::Keep => ServiceAction::Keep,
-            },
+            action: entry.change.into(),
             changes: entry.changes.clone(),
             progress,
             message: rollout.map(|active| active.describe(&host)),
@@ -245,6 +239,7 @@ pub fn describe_release(
 
     let services =
         release.services.iter().map(|(name, entry)| (name.clone(), entry.spec)).collect();
+    let awaited_job = current.and(view.assignments.get(project)).and_then(|own| own.awaited_job());
     let linked = release.commit.as_deref().and_then(ProjectRelease::linked_commit);
     let mut described = ProjectRelease {
         env_files: release.env_files.clone(),
@@ -253,7 +248,15 @@ pub fn describe_release(
         number: release.number,
         state,
         monitoring,
-        reverts: release.reverts,
+        reverts: if matches!(release.kind, ReleaseKind::Rollback(_)) {
+            release.reverts
+        } else {
+            None
+        },
+        waits_for: awaited_job.map(|(spec, job)| api::AwaitedJob {
+            service: view.project_service(spec).map_or_default(|(_, name)| name.to_owned()),
+            release: job.release,
+        }),
         message: stage.describe(&host) + remark.as_str(),
         failure: failure.map(|failure| failure.describe(&host)),
         failed_spec_id: match failure {
@@ -276,6 +279,8 @@ pub fn describe_release(
     };
     if described.awaits_promotion() {
         described.message = "waiting for promotion".to_owned();
+    } else if let (ReleaseState::Deploying, Some(job)) = (state, &described.waits_for) {
+        described.message = job.to_string();
     }
     described
 }

@@ -4,7 +4,7 @@ use conduct_api as api;
 use conduct_api::{RolloutPolicy, RolloutStart, RolloutStrategy, ServicePolicies};
 use conduct_base::error::ApiError;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{LogRetention, RateLimit, RolloutPlan, SpecId, Strategy};
+use conduct_model::{LogRetention, RateLimit, RolloutPlan, SpecId, Strategy, TimeSpan};
 use conduct_node::{Policies, View};
 
 use crate::automation::{autoscaling, schedules};
@@ -50,7 +50,7 @@ fn validate(request: ServicePolicies, service: &Descriptor) -> Result<Policies, 
 }
 
 fn parse_rollout(policy: RolloutPolicy, service: &Descriptor) -> Result<RolloutPlan, &'static str> {
-    let RolloutPolicy { strategy, steps, interval_ms, sticky, manual } = policy;
+    let RolloutPolicy { strategy, steps, interval_ms, sticky, manual, max_p99_ms } = policy;
     if !service.lifecycle.can_overlap {
         return Err("canary and blue-green deployments run two versions side by side, but the \
                     service is exclusive or uses volumes or host ports\n\
@@ -60,7 +60,14 @@ fn parse_rollout(policy: RolloutPolicy, service: &Descriptor) -> Result<RolloutP
         return Err("a canary step can last at most 24 hours");
     }
 
-    let options = RolloutStart { strategy, steps, interval_ms, sticky, ..RolloutStart::default() };
+    let options = RolloutStart {
+        strategy,
+        steps,
+        interval_ms,
+        sticky,
+        max_p99_ms,
+        ..RolloutStart::default()
+    };
     Ok(RolloutPlan { pause_after: manual.then_some(0), ..rollouts::plan(&options, true)? })
 }
 
@@ -78,7 +85,11 @@ pub(super) fn describe(policies: Policies) -> ServicePolicies {
 }
 
 fn describe_rollout(plan: RolloutPlan) -> RolloutPolicy {
-    let policy = RolloutPolicy { manual: plan.pause_after.is_some(), ..RolloutPolicy::default() };
+    let policy = RolloutPolicy {
+        manual: plan.pause_after.is_some(),
+        max_p99_ms: plan.max_p99.map(TimeSpan::as_millis),
+        ..RolloutPolicy::default()
+    };
     match plan.strategy {
         Strategy::Rolling => policy,
         Strategy::BlueGreen => RolloutPolicy { strategy: RolloutStrategy::BlueGreen, ..policy },

@@ -1,8 +1,6 @@
-//! API routes for projects. A deployment request is stored as a single record. The node that
-//! schedules the project then carries it out, even if the client disconnects. See
-//! `controllers/projects.rs` in `conduct-scheduler`.
+//! API routes for projects. Each request becomes an edit, which the project's owner turns into a
+//! release and deploys, even if the client disconnects.
 
-use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use axum::Json;
@@ -12,11 +10,10 @@ use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_access::claims;
 use conduct_access::quotas;
-use conduct_access::secrets;
+use conduct_access::secrets::{self, TargetValue};
 use conduct_api as api;
 use conduct_api::{
-    DownQuery, ProjectApply, ProjectRelease, ProjectRollback, RELEASE_CONFLICT, ServiceApply,
-    paths, quoted,
+    DownQuery, ProjectApply, ProjectRelease, ProjectRollback, ServiceApply, paths, quoted,
 };
 use conduct_base::app::{App, current_view};
 use conduct_base::client::{Client, Role};
@@ -27,19 +24,17 @@ use conduct_base::route::{Route, read_json};
 use conduct_compose::is_project_name;
 use conduct_model::previews::is_preview;
 use conduct_model::{
-    ProjectName, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, SortedMap,
-    SortedSet, SpecId, TimeSpan, WallTime,
+    ProjectName, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SortedMap, SortedSet, SpecId,
+    TimeSpan, WallTime,
 };
 use conduct_node::{
-    Command, ProjectChange, ProjectService, QuotaRequest, Release, ReleaseKind, ReleaseRequest,
+    Command, Definition, Edit, ProjectChange, ProjectService, QuotaRequest, Release, ReleaseKind,
     RolloutAction, RolloutCommand, Secret, ServiceChange, View, rollout_name,
 };
-use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::previews::isolation;
 use crate::projects::describe::{describe, describe_release, visible};
 use crate::projects::policies;
-use crate::rollouts::admission_error;
 
 /// Maximum size of a deployment request, which includes any new secret values.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -63,8 +58,8 @@ const UNUSED_TTL: TimeSpan = TimeSpan::secs(3_600);
 /// Upper limit on a service's deployment deadline, minimum ready time and monitoring period.
 const WAIT_MAX: TimeSpan = TimeSpan::secs(24 * 3_600);
 
-/// How long a request waits for the project's owner to accept its release. Covers a failover.
-const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an edit is checked and sent while other releases change which specs it starts.
+const ATTEMPTS_MAX: usize = 5;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -80,16 +75,16 @@ pub fn routes() -> Vec<Route> {
             Role::Deploy,
             paths::PROJECT,
             deploy,
-            "Deploys a new release of a project, superseding any deployment in progress. The \
-             deployment continues even if the client disconnects. If a service fails, the \
-             deployment is rolled back.",
+            "Deploys a new release of a project, superseding any deployment in progress. A job \
+             that is already running finishes first. The deployment continues even if the client \
+             disconnects. If a service fails, the deployment is rolled back.",
         )
         .upload()
         .raw_body::<ProjectApply>("application/json")
         .error(
             409,
-            "A rollout is in progress, a name or port is taken, a secret is missing, a quota \
-             would be exceeded, or the request must be sent again (`release-conflict`)",
+            "A rollout is in progress, a name or port is taken, a secret is missing, or a quota \
+             would be exceeded",
         ),
         Route::delete(
             Role::Deploy,
@@ -107,7 +102,7 @@ pub fn routes() -> Vec<Route> {
              over the remaining work of a release in progress.",
         )
         .error(404, "The project does not exist")
-        .error(409, "The change is impossible, has no effect (`unchanged`), or must be sent again (`release-conflict`)"),
+        .error(409, "The change is impossible, or has no effect (`unchanged`)"),
         Route::post(
             Role::Deploy,
             paths::PROJECT_ROLLBACK,
@@ -115,7 +110,7 @@ pub fn routes() -> Vec<Route> {
             "Rolls back the project or one service by creating a new release from an earlier one.",
         )
         .error(404, "The project does not exist")
-        .error(409, "There is no earlier release, or the request must be sent again (`release-conflict`)"),
+        .error(409, "There is no earlier release, or the project is already rolling back"),
         Route::post(
             Role::Deploy,
             paths::PROJECT_ROLLOUT,
@@ -126,23 +121,6 @@ pub fn routes() -> Vec<Route> {
         .error(404, "The project does not exist")
         .error(409, "No release is in progress"),
     ]
-}
-
-/// Per-project locks that serialize deployment requests on this node, so that the owner need not
-/// reject one of them.
-#[derive(Default)]
-pub(crate) struct ProjectLocks(std::sync::Mutex<SortedMap<String, Weak<Mutex<()>>>>);
-
-async fn lock_project(app: &App, project: &str) -> OwnedMutexGuard<()> {
-    let lock = {
-        let mut all =
-            app.extension::<ProjectLocks>().0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, weak| weak.strong_count() > 0);
-        let lock = all.get(project).and_then(Weak::upgrade).unwrap_or_default();
-        all.insert(project.to_owned(), Arc::downgrade(&lock));
-        lock
-    };
-    lock.lock_owned().await
 }
 
 async fn list(app: App, client: Client) -> Result<List<api::Project>, ApiError> {
@@ -213,7 +191,6 @@ async fn deploy(
         drop(secrets::generate(app.clone(), client.clone(), Json(request)).await?);
     }
 
-    let _guard = lock_project(&app, &name).await;
     let view = current_view(&app).await?;
     let deadline = payload.deadline_ms.map_or(Release::DEADLINE, TimeSpan::millis);
     let changes_max = (CHANGES_MAX / payload.services.len().max(1)).min(CHANGES_PER_SERVICE_MAX);
@@ -235,34 +212,48 @@ async fn deploy(
         if value.as_ref().is_some_and(|bytes| !(1..=SECRET_BYTES_MAX).contains(&bytes.len())) {
             return Err(malformed("is empty or larger than 64 KiB"));
         }
-        values.insert(name.parse().map_err(|_| malformed("has an invalid name"))?, value);
+        let name = name.parse().map_err(|_| malformed("has an invalid name"))?;
+        values.insert(name, value.map_or(TargetValue::Current, TargetValue::New));
     }
+    let versions = secrets::plan_versions(&app, &view, &client, &project, values)?;
 
-    let request = ReleaseRequest {
-        kind: ReleaseKind::Files,
+    let definition = Definition {
         services,
         retained_services: payload.keep.map(SortedSet::from_iter),
-        secrets: SortedMap::new(),
+        secrets: versions
+            .iter()
+            .map(|planned| (planned.id.name.clone(), planned.version))
+            .collect(),
         rolls_back: !payload.no_rollback,
         deadline,
-        by: client.principal.name.clone(),
-        at: wall(),
         commit: payload.commit.as_deref().map(truncate),
         env_files: payload
             .env_files
             .map(|paths| paths.iter().take(ENV_FILES_MAX).map(|path| truncate(path)).collect()),
-        stop_timeout: parse_stop_timeout(payload.stop_timeout_seconds)?,
     };
-    submit(&app, client, &view, &project, request, values).await
+    let edit =
+        new_edit(&client, ProjectChange::Up(Box::new(definition)), payload.stop_timeout_seconds)?;
+    submit(&app, client, &view, &project, edit, versions).await.map(Json)
 }
 
-fn parse_stop_timeout(seconds: Option<u16>) -> Result<Option<TimeSpan>, ApiError> {
-    if seconds > Some(STOP_TIMEOUT_SECONDS_MAX) {
+fn new_edit(
+    client: &Client,
+    change: ProjectChange,
+    stop_timeout_seconds: Option<u16>,
+) -> Result<Edit, ApiError> {
+    if stop_timeout_seconds > Some(STOP_TIMEOUT_SECONDS_MAX) {
         return Err(ApiError::malformed(format!(
             "the timeout can be at most {STOP_TIMEOUT_SECONDS_MAX} s"
         )));
     }
-    Ok(seconds.map(|seconds| TimeSpan::secs(seconds.into())))
+    let stop_timeout = stop_timeout_seconds.map(|seconds| TimeSpan::secs(seconds.into()));
+    Ok(Edit {
+        change,
+        stop_timeout,
+        by: client.principal.name.clone(),
+        at: wall(),
+        checked_specs: Vec::new(),
+    })
 }
 
 fn truncate(text: &str) -> String {
@@ -287,12 +278,14 @@ fn parse_service(
     Ok(ProjectService {
         spec,
         replicas: request.replicas,
+        declared_replicas: request.replicas,
+        is_staged: false,
         is_job: request.is_job,
         policies,
         is_kept: false,
         is_scaled_manually: false,
         is_stopped: request.is_stopped,
-        // Admission replaces this with the number of the release.
+        // The owner replaces this with the number of the release.
         restart: request.reruns.into(),
         recreate: (request.recreates || request.renews_anonymous_volumes).then_some(
             conduct_node::Recreate {
@@ -335,7 +328,7 @@ async fn promote_or_abort(
         ))
     })?;
 
-    let key = rollout_name(&project, id.request);
+    let key = rollout_name(&project, id.record);
     let subject = format!("release {} of {project}", release.number);
     let previous = view.objects.get::<RolloutCommand>(&key).map(|command| command.action);
     if action == RolloutAction::Promote && previous == Some(RolloutAction::Abort) {
@@ -343,29 +336,25 @@ async fn promote_or_abort(
     }
     app.change(client, verb, &subject, Command::set(&key, &RolloutCommand { number: 1, action }))
         .await?;
-    Ok(Json(describe_release(&view, &project, id.request, &release)))
+    Ok(Json(describe_release(&view, &project, id.record, &release)))
 }
 
 async fn roll_back(
     app: App,
     client: Client,
     Path(name): Path<String>,
-    Json(ProjectRollback { service, to }): Json<ProjectRollback>,
+    Json(ProjectRollback { service, to, dry_run }): Json<ProjectRollback>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
-    let _guard = lock_project(&app, &name).await;
-    let view = current_view(&app).await?;
-    let project = find(&view, &client, &name)?;
-    let request = view
-        .rollback_request(&project, service.as_deref(), to, client.principal.name.clone(), wall())
-        .map_err(admission_error)?;
-
-    let mut values = SortedMap::new();
-    for (name, version) in &request.secrets {
-        let id = SecretId { project: project.clone(), name: name.clone() };
-        values.insert(name.clone(), Some(secrets::retained_value(&app, &view, &id, *version)?));
+    let change = ProjectChange::Rollback { service, to };
+    if !dry_run {
+        return change_project(&app, client, &name, change, None).await.map(Json);
     }
 
-    submit(&app, client, &view, &project, request, values).await
+    let view = current_view(&app).await?;
+    let project = find(&view, &client, &name)?;
+    let release = view.edit(&project, client.request, &new_edit(&client, change, None)?)?;
+    check_limits(&app, &view, &project, &release)?;
+    Ok(Json(describe_release(&view, &project, client.request, &release)))
 }
 
 async fn post_change(
@@ -374,47 +363,41 @@ async fn post_change(
     Path(name): Path<String>,
     Json(change): Json<api::ProjectChange>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
-    let project = find(&*current_view(&app).await?, &client, &name)?;
-    let timeout = match change {
-        api::ProjectChange::Stop { stop_timeout_seconds, .. }
-        | api::ProjectChange::Restart { stop_timeout_seconds, .. } => {
-            parse_stop_timeout(stop_timeout_seconds)?
-        }
-        _ => None,
-    };
-    let change = match change {
+    let (change, stop_timeout_seconds) = match change {
         api::ProjectChange::Deploy { service, spec_id } => {
-            ProjectChange::Deploy([(service, app.resolve_spec(&client, &spec_id).await?.1)].into())
+            find(&*current_view(&app).await?, &client, &name)?;
+            let (_, spec) = app.resolve_spec(&client, &spec_id).await?;
+            (ProjectChange::Deploy { service, spec, replaces: None }, None)
         }
-        api::ProjectChange::Scale { replicas } => ProjectChange::Scale(replicas),
-        api::ProjectChange::Stop { services, .. } => ProjectChange::Stop(services),
-        api::ProjectChange::Start { services } => ProjectChange::Start(services),
-        api::ProjectChange::Restart { services, .. } => ProjectChange::Restart(services),
+        api::ProjectChange::Scale { replicas } => (ProjectChange::Scale(replicas), None),
+        api::ProjectChange::Stop { services, stop_timeout_seconds } => {
+            (ProjectChange::Stop(services), stop_timeout_seconds)
+        }
+        api::ProjectChange::Start { services } => (ProjectChange::Start(services), None),
+        api::ProjectChange::Restart { services, stop_timeout_seconds } => {
+            (ProjectChange::Restart(services), stop_timeout_seconds)
+        }
     };
-    change_services(&app, client, &project, timeout, |_| Ok(change)).await.map(Json)
+    change_project(&app, client, &name, change, stop_timeout_seconds).await.map(Json)
 }
 
-/// Writes a release that changes some services of a project. `change` sees the state that the
-/// release is derived from. The client needs access only to the affected services.
-pub(crate) async fn change_services(
+/// Creates a release of an existing project.
+pub(crate) async fn change_project(
     app: &App,
     client: Client,
-    project: &ProjectName,
-    stop_timeout: Option<TimeSpan>,
-    change: impl FnOnce(&View) -> Result<ProjectChange, ApiError>,
+    name: &str,
+    change: ProjectChange,
+    stop_timeout_seconds: Option<u16>,
 ) -> Result<ProjectRelease, ApiError> {
-    let _guard = lock_project(app, project.as_str()).await;
     let view = current_view(app).await?;
-    if let Some(existing) = view.objects.get::<Release>(&rollout_name(project, client.request)) {
-        return wait_for_acceptance(app, project, client.request, &existing).await;
+    let project = find(&view, &client, name)?;
+    let is_purge = change == ProjectChange::Purge;
+    let edit = new_edit(&client, change, stop_timeout_seconds)?;
+    let release = submit(app, client, &view, &project, edit, Vec::new()).await?;
+    if is_purge {
+        crate::instances::replica_files::purge(app, &view, &project).await;
     }
-
-    let by = client.principal.name.clone();
-    let request =
-        view.change_request(project, &change(&view)?, by, wall()).map_err(admission_error)?;
-    let request = ReleaseRequest { stop_timeout, ..request };
-    let values = request.secrets.keys().map(|name| (name.clone(), None)).collect();
-    Ok(submit(app, client, &view, project, request, values).await?.0)
+    Ok(release)
 }
 
 pub(crate) async fn down(
@@ -423,79 +406,114 @@ pub(crate) async fn down(
     Path(name): Path<String>,
     Query(query): Query<DownQuery>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
-    let _guard = lock_project(&app, &name).await;
-    let view = current_view(&app).await?;
-    let project = find(&view, &client, &name)?;
-
-    let request = ReleaseRequest {
-        kind: if query.purge { ReleaseKind::Purge } else { ReleaseKind::Down },
-        services: SortedMap::new(),
-        retained_services: Some(SortedSet::new()),
-        secrets: SortedMap::new(),
-        rolls_back: false,
-        deadline: Release::DEADLINE,
-        by: client.principal.name.clone(),
-        at: wall(),
-        commit: None,
-        env_files: Some(Vec::new()),
-        stop_timeout: parse_stop_timeout(query.stop_timeout_seconds)?,
-    };
-    let release = submit(&app, client, &view, &project, request, SortedMap::new()).await?;
-    if query.purge {
-        crate::instances::replica_files::purge(&app, &view, &project).await;
-    }
-    Ok(release)
+    let change = if query.purge { ProjectChange::Purge } else { ProjectChange::Down };
+    change_project(&app, client, &name, change, query.stop_timeout_seconds).await.map(Json)
 }
 
-/// Validates and stores a deployment. Running services are unaffected until the deployment record
-/// itself is written. A secret whose entry in `values` is `None` keeps its current value.
+fn check_limits(
+    app: &App,
+    view: &View,
+    project: &ProjectName,
+    release: &Release,
+) -> Result<(), ApiError> {
+    quotas::check_release(view, project, release)?;
+    isolation::check_release(view, &app.settings, project.as_str(), release)
+}
+
+/// Turns an edit into a release. `versions` are the secrets that the edit sets.
 async fn submit(
     app: &App,
     client: Client,
     view: &View,
     project: &ProjectName,
-    mut request: ReleaseRequest,
-    values: SortedMap<SecretName, Option<Vec<u8>>>,
-) -> Result<Json<ProjectRelease>, ApiError> {
-    client.check_project(project.as_str())?;
-    let id = client.request;
-    let name = rollout_name(project, client.request);
-    if let Some(existing) = view.objects.get::<Release>(&name) {
-        return wait_for_acceptance(app, project, id, &existing).await.map(Json);
+    mut edit: Edit,
+    versions: Vec<secrets::Version>,
+) -> Result<ProjectRelease, ApiError> {
+    let mut result = check_and_send(app, &client, view, project, &mut edit, versions).await;
+    for _ in 1..ATTEMPTS_MAX {
+        if !result.as_ref().is_err_and(|error| error.code == "outdated") {
+            break;
+        }
+        let view = current_view(app).await?;
+        result = check_and_send(app, &client, &view, project, &mut edit, Vec::new()).await;
+    }
+    result
+}
+
+/// Checks the release that an edit would create, stores the secrets and reserves the names that it
+/// needs, and sends the edit to the project's owner.
+async fn check_and_send(
+    app: &App,
+    client: &Client,
+    view: &View,
+    project: &ProjectName,
+    edit: &mut Edit,
+    mut versions: Vec<secrets::Version>,
+) -> Result<ProjectRelease, ApiError> {
+    // A repeated request gets the release that it has created.
+    let current = view.deployments.get(project).map(|deployment| &deployment.release);
+    if let Some((id, release)) = view.objects.releases(project).find(client.request)
+        && (release.finished.is_some() || current == Some(id))
+    {
+        return Ok(describe_release(view, project, id.record, release));
+    }
+
+    let preview = view.edit(project, client.request, edit)?;
+    if let (ProjectChange::Rollback { to, .. }, ReleaseKind::Rollback(target)) =
+        (&mut edit.change, preview.kind)
+    {
+        // Two users who roll back the same release at the same time must not undo each other.
+        *to = Some(target);
     }
 
     if let Err(error) = remove_unused_secret_versions(app, view).await {
         tracing::warn!("could not remove unused secret versions: {}", error.text);
     }
-
-    let versions = secrets::plan_versions(app, view, &client, project, values)?;
-    request.secrets =
-        versions.iter().map(|planned| (planned.id.name.clone(), planned.version)).collect();
-    let named: Option<SortedSet<String>> =
-        request.kind.is_operation().then(|| request.services.keys().cloned().collect());
-    let is_affected = |name: &String| named.as_ref().is_none_or(|named| named.contains(name));
-    let release = view.admit_release(project, request).map_err(admission_error)?;
-    quotas::check_release(view, project, &release)?;
-    isolation::check_release(view, &app.settings, project.as_str(), &release)?;
-
-    let started: Vec<SpecId> = release
-        .services
-        .iter()
-        .filter(|(name, service)| is_affected(name) && !service.is_kept && !service.is_stopped)
-        .filter(|(_, service)| service.replicas > 0 || service.policies.schedule.is_some())
-        .map(|(_, service)| service.spec)
-        .collect();
-    for &spec in &started {
-        secrets::check_secrets_will_be_set(view, spec, &release.secrets)?;
+    // A rollback to this release needs the values of all its secrets.
+    if preview.kind.changes_definition() {
+        let mut others = preview.secrets.clone();
+        others.retain(|name, _| versions.iter().all(|planned| planned.id.name != *name));
+        let others = others.into_iter().map(|(name, version)| (name, TargetValue::Stored(version)));
+        versions.extend(secrets::plan_versions(app, view, client, project, others.collect())?);
     }
-    for spec in started {
-        claims::acquire(app, view, &client, spec, false).await?;
+    check_limits(app, view, project, &preview)?;
+
+    edit.checked_specs = edit.change.started_specs(&preview);
+    for &spec in &edit.checked_specs {
+        secrets::check_secrets_will_be_set(view, spec, &preview.secrets)?;
+    }
+    for &spec in &edit.checked_specs {
+        claims::acquire(app, view, client, spec, false).await?;
     }
 
     // Other projects may have used up a shared quota since `view` was read.
-    let admission = quotas::admit(app, project, QuotaRequest::Release(&release)).await?;
-    secrets::store_versions(app, &client, project, versions).await?;
+    let admission = quotas::admit(app, project, QuotaRequest::Release(&preview)).await?;
+    secrets::store_versions(app, client, project, versions).await?;
+    let (action, subject) = describe_for_audit(project, &edit.change, &preview);
+    let command = Command::Edit { project: project.clone(), edit: Box::new(edit.clone()) };
+    app.change(client.clone(), action, &subject, command).await?;
+    drop(admission);
 
+    let view = app.view().await?;
+    let history = view.objects.releases(project);
+    let Some((id, release)) = history.find(client.request) else {
+        if preview.kind == ReleaseKind::Purge {
+            return Ok(describe_release(&view, project, client.request, &preview));
+        }
+        let text = format!(
+            "the release is stored, but has not reached this node yet\n\
+             check its status: conduct history --project {project}"
+        );
+        return Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "unknown", text));
+    };
+    Ok(describe_release(&view, project, id.record, release))
+}
+
+fn describe_for_audit(
+    project: &ProjectName,
+    change: &ProjectChange,
+    release: &Release,
+) -> (&'static str, String) {
     let action = match release.kind {
         ReleaseKind::Files | ReleaseKind::Deploy => "deploy",
         ReleaseKind::Rollback(_) => "roll back",
@@ -506,54 +524,18 @@ async fn submit(
         ReleaseKind::Start => "start",
         ReleaseKind::Restart => "restart",
     };
-    let changed = release
-        .changed_secrets
-        .iter()
-        .map(|secret| format!(", with a new value of the secret {secret}"));
-    let services = named.map_or_default(|names| Vec::from_iter(names).join(", ") + " in ");
-    let subject = format!(
-        "{services}project {project} as release {}{}",
-        release.number,
-        changed.collect::<String>()
-    );
-    app.change(client.clone(), action, &subject, Command::set(&name, &release)).await?;
-    drop(admission);
 
-    wait_for_acceptance(app, project, id, &release).await.map(Json)
-}
-
-/// Waits until the project's owner has accepted a stored release, or rejected it by deleting it.
-async fn wait_for_acceptance(
-    app: &App,
-    project: &ProjectName,
-    id: RequestId,
-    release: &Release,
-) -> Result<ProjectRelease, ApiError> {
-    let deadline = tokio::time::Instant::now() + ACCEPTANCE_TIMEOUT;
-    let mut views = app.node.views();
-    loop {
-        let view = app.view().await?;
-        let stored = view.objects.get::<Release>(&rollout_name(project, id));
-        if view.deployments.get(project).is_some_and(|state| state.has_accepted(id))
-            || stored.as_ref().is_some_and(|stored| stored.finished.is_some())
-            || release.kind == ReleaseKind::Purge && view.objects.releases(project).0.is_empty()
-        {
-            return Ok(describe_release(&view, project, id, release));
-        }
-        if stored.is_none() {
-            let text = format!("another release changed {project} at the same time\ntry again");
-            return Err(ApiError::new(StatusCode::CONFLICT, RELEASE_CONFLICT, text));
-        }
-
-        if !matches!(tokio::time::timeout_at(deadline, views.changed()).await, Ok(Ok(()))) {
-            let text = format!(
-                "release {} of {project} is stored, but no node has started it yet\n\
-                 check its status: conduct history --project {project}",
-                release.number
-            );
-            return Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "unknown", text));
-        }
+    let mut subject = format!("project {project} as release {}", release.number);
+    if release.kind.is_operation() {
+        let changed =
+            release.services.iter().filter(|(name, new)| change.selects(name) && !new.is_kept);
+        let names = Vec::from_iter(changed.map(|(name, _)| name.as_str()));
+        subject = format!("{} in {subject}", names.join(", "));
     }
+    for secret in &release.changed_secrets {
+        subject += &format!(", with a new value of the secret {secret}");
+    }
+    (action, subject)
 }
 
 fn is_expired(at: WallTime) -> bool {

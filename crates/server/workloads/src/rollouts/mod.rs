@@ -13,8 +13,8 @@ use conduct_access::secrets::check_secrets_are_set;
 use conduct_access::{claims, quotas};
 use conduct_api as api;
 use conduct_api::{
-    RequestCount, ResolveSpecError, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
-    Timestamp, TrafficReport, paths, quoted,
+    RequestCount, RolloutChange, RolloutStart, RolloutState, RolloutStrategy, Timestamp,
+    TrafficReport, paths, quoted,
 };
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
@@ -26,9 +26,9 @@ use conduct_base::route::Route;
 use conduct_model::previews::is_preview;
 use conduct_model::{RequestId, RolloutPlan, SortedSet, Strategy, TimeSpan, Traffic};
 use conduct_node::{
-    AdmissionError, AdmittedRollout, Command, FinishedRollout, QuotaRequest, Rollout,
-    RolloutAction, RolloutCommand, RolloutFailure, RolloutHistoryEntry, RolloutParams,
-    RolloutRequest, RolloutResult, Stage, View, rollout_name,
+    AdmittedRollout, Command, FinishedRollout, QuotaRequest, Rollout, RolloutAction,
+    RolloutCommand, RolloutFailure, RolloutHistoryEntry, RolloutParams, RolloutRequest,
+    RolloutResult, Stage, View, rollout_name,
 };
 
 /// Number of past rollouts retained per service, along with their specs.
@@ -152,10 +152,9 @@ pub(crate) async fn start(
         by: client.principal.name.clone(),
         at: wall(),
     };
-    let request = match view.admit_rollout(proposal, |can_overlap| plan(options, can_overlap)) {
-        Ok(AdmittedRollout::New(request)) => *request,
-        Ok(AdmittedRollout::Existing(id)) => return Ok(id),
-        Err(rejection) => return Err(admission_error(rejection)),
+    let request = match view.admit_rollout(proposal, |can_overlap| plan(options, can_overlap))? {
+        AdmittedRollout::New(request) => *request,
+        AdmittedRollout::Existing(id) => return Ok(id),
     };
 
     let descriptor =
@@ -181,23 +180,6 @@ pub(crate) async fn start(
         tracing::warn!(service, "could not remove old rollouts and releases: {}", error.text);
     }
     Ok(id)
-}
-
-pub(crate) fn admission_error(rejection: AdmissionError) -> ApiError {
-    match rejection {
-        AdmissionError::Malformed(text) => ApiError::malformed(text),
-        AdmissionError::Conflict(text) => ApiError::conflict(text),
-        AdmissionError::InProgress(text) => {
-            ApiError::new(StatusCode::CONFLICT, "rollout-running", text)
-        }
-        AdmissionError::RollingBack(text) => {
-            ApiError::new(StatusCode::CONFLICT, api::RELEASE_CONFLICT, text)
-        }
-        AdmissionError::Unchanged(text) => ApiError::new(StatusCode::CONFLICT, "unchanged", text),
-        AdmissionError::Ambiguous(reference, candidates) => {
-            ResolveSpecError::Ambiguous { reference, candidates }.into()
-        }
-    }
 }
 
 pub(crate) fn plan(options: &RolloutStart, can_overlap: bool) -> Result<RolloutPlan, &'static str> {
@@ -343,7 +325,7 @@ async fn change(
         api::RolloutAction::Abort => ("abort the rollout of", RolloutAction::Abort),
         api::RolloutAction::Promote => ("promote the rollout of", RolloutAction::Promote),
     };
-    let release = view.deployments.get(project).map(|deployment| deployment.release.request);
+    let release = view.deployments.get(project).map(|deployment| deployment.release.record);
     if action == RolloutAction::Pause
         && release.is_some_and(|id| {
             view.objects.get::<RolloutCommand>(&rollout_name(project, id)).is_some()

@@ -95,7 +95,8 @@ pub struct StartInstance {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ReleaseId {
     pub number: u64,
-    pub request: RequestId,
+    /// Names the release's record. The owner chooses it.
+    pub record: RequestId,
 }
 
 /// The address at which other instances of the same project can reach an instance.

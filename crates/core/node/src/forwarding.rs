@@ -1,0 +1,285 @@
+//! Carries an [`Edit`] from any node to the project's owner, which alone writes releases.
+//!
+//! The owner reads from a quorum, applies the edit, and starts the release. The release exists once a
+//! quorum has stored the assignment that names it, so an owner that has been replaced cannot create
+//! one. If the owner changes meanwhile, the edit is sent again, and its request ID keeps it from
+//! being applied twice.
+
+use conduct_membership::Delivery;
+use conduct_model::previews::is_preview;
+use conduct_model::{Digest, NodeKey, ProjectName, RequestId, SpecId, Time, TimeSpan};
+use conduct_scheduler::{Release, ReleaseId, SchedulerInput};
+
+use crate::cluster::{Claim, rollout_name};
+use crate::driver::{ClientHandle, CommandRejection, Reply};
+use crate::messages::{EditMessage, Message};
+use crate::node::{Edits, IncomingEdit, IncomingStage, Node, OutgoingEdit, OutgoingStage};
+use crate::quorum_reads::Reader;
+use crate::quotas::QuotaRequest;
+use crate::requests::{AdmissionError, Edit};
+use crate::view::View;
+
+/// How long a client waits for its release. Covers a failover of the owner.
+const FORWARD_TIMEOUT: TimeSpan = TimeSpan::secs(10);
+/// How long an owner keeps an edit that it cannot apply or commit.
+const OWNER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
+const RETRY_INTERVAL: TimeSpan = TimeSpan::millis(50);
+const EDITS_MAX: usize = 256;
+
+impl Edits {
+    pub(crate) fn due(&self) -> Time {
+        let outgoing = self.outgoing.values().map(|outgoing| match outgoing.stage {
+            OutgoingStage::SendAt(at) => at.min(outgoing.deadline),
+            OutgoingStage::AtOwner(_) | OutgoingStage::Replicating(_) => outgoing.deadline,
+        });
+        let incoming = self.incoming.iter().map(|incoming| incoming.deadline);
+        outgoing.chain(incoming).min().unwrap_or(Time::NEVER)
+    }
+
+    /// Records that the quorum read for an edit has completed.
+    pub(crate) fn handle_read(&mut self, request: RequestId) {
+        for incoming in &mut self.incoming {
+            if incoming.request == request && incoming.stage == IncomingStage::Reading {
+                incoming.stage = IncomingStage::Queued;
+            }
+        }
+    }
+}
+
+impl Node {
+    /// Starts to forward a client's edit. Returns the reply, unless it is deferred.
+    pub(crate) fn begin_edit(
+        &mut self,
+        client: ClientHandle,
+        request: RequestId,
+        project: ProjectName,
+        edit: Box<Edit>,
+    ) -> Option<Reply> {
+        let waiting = self.edits.outgoing.len();
+        if waiting >= EDITS_MAX {
+            return Some(Reply::Rejected(CommandRejection::Busy { waiting }));
+        }
+        if let Some(rejection) = self.write_rejection() {
+            return Some(rejection);
+        }
+
+        let now = self.shared.now.time;
+        let outgoing = self.edits.outgoing.entry(request).or_insert_with(|| OutgoingEdit {
+            clients: Vec::new(),
+            project,
+            edit,
+            deadline: now + FORWARD_TIMEOUT,
+            may_have_applied: false,
+            stage: OutgoingStage::SendAt(now),
+        });
+        outgoing.clients.push(client);
+        None
+    }
+
+    pub(crate) fn handle_edit_message(
+        &mut self,
+        from: NodeKey,
+        request: RequestId,
+        message: EditMessage,
+    ) {
+        let now = self.shared.now.time;
+        let outgoing = self.edits.outgoing.get_mut(&request);
+        match (message, outgoing.filter(|outgoing| outgoing.stage == OutgoingStage::AtOwner(from)))
+        {
+            (EditMessage::Request(project, edit), _) => {
+                let mut incoming = self.edits.incoming.iter();
+                if incoming.any(|other| (other.from, other.request) == (from, request)) {
+                    return;
+                }
+                if !self.shared.scheduler.owns(&project)
+                    || self.edits.incoming.len() >= EDITS_MAX
+                    || self.reads.begin(&mut self.shared, Reader::Edit(request)).is_some()
+                {
+                    let retry = EditMessage::Retry { may_have_applied: false };
+                    return self.send_edit_message(from, request, retry);
+                }
+                let deadline = now + OWNER_TIMEOUT;
+                let stage = IncomingStage::Reading;
+                self.edits.incoming.push(IncomingEdit {
+                    from,
+                    request,
+                    project,
+                    edit,
+                    deadline,
+                    stage,
+                });
+            }
+            (_, None) => {}
+            (EditMessage::Accepted(version), Some(outgoing)) => {
+                outgoing.stage = OutgoingStage::Replicating(version);
+                if !self.shared.scheduler.is_voter() {
+                    self.sync.pull(&mut self.shared, from, None);
+                }
+            }
+            (EditMessage::Rejected(error), Some(_)) => {
+                self.finish_edit(request, &Reply::Rejected(CommandRejection::Edit(error)));
+            }
+            (EditMessage::Retry { may_have_applied }, Some(outgoing)) => {
+                outgoing.may_have_applied |= may_have_applied;
+                outgoing.stage = OutgoingStage::SendAt(now + RETRY_INTERVAL);
+            }
+        }
+    }
+
+    fn send_edit_message(&mut self, to: NodeKey, request: RequestId, message: EditMessage) {
+        if to == self.shared.me {
+            self.handle_edit_message(to, request, message);
+        } else {
+            self.shared.send(to, Delivery::Stream, &Message::Edit(request, message));
+        }
+    }
+
+    fn finish_edit(&mut self, request: RequestId, reply: &Reply) {
+        for client in
+            self.edits.outgoing.remove(&request).into_iter().flat_map(|outgoing| outgoing.clients)
+        {
+            self.shared.reply(client, request, reply.clone());
+        }
+    }
+
+    /// Advances all edits as far as possible. Any input can unblock one.
+    pub(crate) fn advance_edits(&mut self) {
+        if self.edits.outgoing.is_empty() && self.edits.incoming.is_empty() {
+            return;
+        }
+        for request in Vec::from_iter(self.edits.outgoing.keys().copied()) {
+            self.advance_outgoing(request);
+        }
+        self.reads.tick(&mut self.shared);
+
+        for mut incoming in std::mem::take(&mut self.edits.incoming) {
+            match self.advance_incoming(&mut incoming) {
+                Some(response) => self.send_edit_message(incoming.from, incoming.request, response),
+                None => self.edits.incoming.push(incoming),
+            }
+        }
+        for request in Vec::from_iter(self.edits.outgoing.keys().copied()) {
+            self.advance_outgoing(request);
+        }
+    }
+
+    fn advance_outgoing(&mut self, request: RequestId) {
+        let shared = &self.shared;
+        let Some(outgoing) = self.edits.outgoing.get_mut(&request) else { return };
+        let now = shared.now.time;
+        let is_expired = now >= outgoing.deadline;
+        let owner = shared.scheduler.owner(&outgoing.project);
+        let assignment = shared.cluster.assignments.get(&outgoing.project);
+
+        let reply = match (outgoing.stage, owner) {
+            (OutgoingStage::Replicating(version), _) => {
+                if !is_expired && assignment.is_none_or(|known| known.version < version) {
+                    return;
+                }
+                let voters = shared.membership.voters().keys.len() as u32;
+                Reply::Acknowledged { durability: voters.div_ceil(2) }
+            }
+            (OutgoingStage::SendAt(_), _) if is_expired && !outgoing.may_have_applied => {
+                Reply::Rejected(CommandRejection::NoOwner(outgoing.project.clone()))
+            }
+            _ if is_expired => Reply::Unknown { durability: 0 },
+            (OutgoingStage::SendAt(at), _) if now < at => return,
+            (OutgoingStage::AtOwner(node), Some(owner)) if node == owner => return,
+            (stage, owner) => {
+                outgoing.may_have_applied |= matches!(stage, OutgoingStage::AtOwner(_));
+                outgoing.stage = owner
+                    .map_or(OutgoingStage::SendAt(now + RETRY_INTERVAL), OutgoingStage::AtOwner);
+                let message = EditMessage::Request(outgoing.project.clone(), outgoing.edit.clone());
+                if let Some(owner) = owner {
+                    self.send_edit_message(owner, request, message);
+                }
+                return;
+            }
+        };
+        self.finish_edit(request, &reply);
+    }
+
+    /// Returns the response to an edit, or `None` if it has to wait.
+    fn advance_incoming(&mut self, incoming: &mut IncomingEdit) -> Option<EditMessage> {
+        let IncomingEdit { request, project, edit, deadline, stage, .. } = incoming;
+        let scheduler = &self.shared.scheduler;
+        match *stage {
+            IncomingStage::Committing(version) if scheduler.has_committed(project, version) => {
+                Some(EditMessage::Accepted(version))
+            }
+            _ if !scheduler.owns(project) || self.shared.now.time >= *deadline => {
+                let may_have_applied = matches!(stage, IncomingStage::Committing(_));
+                Some(EditMessage::Retry { may_have_applied })
+            }
+            IncomingStage::Queued if self.can_start_release(project) => {
+                if let Err(error) = self.apply_edit(project, *request, edit) {
+                    return Some(EditMessage::Rejected(error));
+                }
+                *stage = IncomingStage::Committing(self.shared.scheduler.latest_version(project)?);
+                self.advance_incoming(incoming)
+            }
+            IncomingStage::Reading | IncomingStage::Queued | IncomingStage::Committing(_) => None,
+        }
+    }
+
+    /// Returns whether this node's view shows everything that it has decided about the project.
+    pub(crate) fn can_start_release(&self, project: &ProjectName) -> bool {
+        let recorded = self.shared.cluster.assignments.get(project).map(|known| known.version);
+        self.write_rejection().is_none()
+            && self.shared.scheduler.accepts_release(project)
+            && self.shared.scheduler.latest_version(project) == recorded
+    }
+
+    fn apply_edit(
+        &mut self,
+        project: &ProjectName,
+        request: RequestId,
+        edit: &Edit,
+    ) -> Result<(), AdmissionError> {
+        if self.shared.cluster.objects.releases(project).find(request).is_some() {
+            return Ok(());
+        }
+
+        let view = self.view();
+        let release = view.edit(project, request, edit)?;
+        if !is_checked(&view, project, edit, &release) {
+            return Err(AdmissionError::Outdated);
+        }
+        view.check_quotas(project, QuotaRequest::Release(&release))
+            .map_err(|excess| AdmissionError::Conflict(excess.to_string()))?;
+        self.start_release(project, &release)
+    }
+
+    /// Stores a release and deploys it. Requires [`Node::can_start_release`].
+    pub(crate) fn start_release(
+        &mut self,
+        project: &ProjectName,
+        release: &Release,
+    ) -> Result<(), AdmissionError> {
+        // An earlier owner may have stored another release for the same request, without a quorum.
+        let version = self.shared.scheduler.latest_version(project);
+        let digest = Digest::of(format!("{} {version:?}", release.request).as_bytes());
+        let record = u128::from_be_bytes(*digest.as_bytes().first_chunk().expect("32 bytes"));
+        let id = ReleaseId { number: release.number, record: RequestId::from_u128(record) };
+
+        self.shared.step_scheduler(SchedulerInput::Release { project: project.clone(), id });
+        let written =
+            self.try_set_object(id.record, &rollout_name(project, id.record), release).map_err(
+                |error| AdmissionError::Malformed(CommandRejection::from(error).to_string()),
+            )?;
+        self.apply_written(written);
+        Ok(())
+    }
+}
+
+/// Returns whether the checks of the forwarding node still cover the release that an edit creates.
+fn is_checked(view: &View, project: &ProjectName, edit: &Edit, release: &Release) -> bool {
+    let is_claimed = |spec: &SpecId| {
+        view.require_descriptor(*spec).is_ok_and(|descriptor| descriptor.names.is_empty())
+            || view.objects.version::<Claim>(&spec.to_string()).is_some()
+    };
+    let mut started = edit.change.started_specs(release).into_iter();
+    started.all(|spec| edit.checked_specs.contains(&spec) && is_claimed(&spec))
+        && (!is_preview(project.as_str())
+            || release.services.values().all(|service| service.replicas <= 1))
+}
