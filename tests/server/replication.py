@@ -545,24 +545,25 @@ def write_noise(volume):
     sh(f"dd if=/dev/urandom of={copy_dir(volume)}/mount/noise bs=1M count=12 conv=notrunc,fsync", timeout=120)
 
 
-def select_complete_copies():
+def select_complete_copies(primary):
     """If the primary's disk fails just as a resync starts or ends, the newer copy is on record as outdated. The
     cluster must then keep both. This follows its advice, which depends on the kernel log.
     """
-    since = time.time()
+    # A node whose disk has failed rejects commands.
+    since, healthy = time.time(), others(primary)[0]
 
     def was_resync_aborted(name):
-        volume = volumes()[name.split("/")[1]]
+        volume = volumes(healthy)[name.split("/")[1]]
         replica = volume["replica"]["copy"]
         minor = devices(node_at(replica))[copy_dir(volume, replica)]
         return re.findall(rf"drbd{minor}: Resync (aborted|done)", sh("dmesg"))[-1] == "aborted"
 
     def probe():
-        advice = conduct("why postgres", check=False)
+        advice = conduct("why postgres", healthy, check=False)
         if found := re.search(r"To use the newer one: conduct volume restore (\S+) --copy ([\w-]+)", advice):
             command = f"volume {'remove' if was_resync_aborted(found[1]) else 'restore'} {found[1]} --copy {found[2]}"
             print(f" (manual step: {command})", end="", flush=True)
-            conduct(f"{command} --yes")
+            conduct(f"{command} --yes", healthy)
         return all(writers.writes[-1].sent_at > since for writers in WRITERS)
     until("the databases accept writes", probe, interval=3, timeout=400)
 
@@ -596,7 +597,7 @@ def random_faults(first, count):
                     until("the volume accepts a file", lambda: write_noise(volumes(others(node)[0])["redis"]) or True)
         if not is_tolerated:
             if plan.fault is disk_errors and plan.role == "primary" and plan.activity is resync:
-                select_complete_copies()
+                select_complete_copies(node)
             check_writes()
         if files and Plan(number + 1).activity is not resync:
             wait_for_replicas()
@@ -966,7 +967,7 @@ def disk_fails_after_resync(primary, replica, third):
     until("the replicas are disconnected", lambda: count("cs:Connected") == 0)
     until("it names the choice", lambda: "Both copies are kept" in conduct("why postgres", third, False))
     assert all(node_at(volume["copy"]) == primary for volume in volumes(third).values()), "an outdated copy was promoted"
-    select_complete_copies()
+    select_complete_copies(primary)
     power_off(primary)
     power_on(primary)
 
