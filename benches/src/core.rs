@@ -11,8 +11,8 @@ use conduct_model::{
     TimeSpan, VersionedProject, Voters, WallTime,
 };
 use conduct_scheduler::{
-    DesiredSpec, NodeStatus, Offer, Participation, Requirements, Revision, RoleMatching, Scheduler,
-    SchedulerEffect, SchedulerInput, StoredPromises,
+    AppliedScale, DesiredSpec, LoadId, NodeStatus, Offer, Participation, Requirements, Revision,
+    RoleMatching, ScaleChange, Scheduler, SchedulerEffect, SchedulerInput, StoredPromises,
 };
 use conduct_state::{
     ClockReading, Delta, Digest, Draft, NodeRecordKind, Rank, RecordKey, State, WriterId, codec,
@@ -122,15 +122,29 @@ impl Owner {
 
         let desired = DesiredSpec {
             requirements: Arc::new(requirements),
-            scale: REPLICAS,
+            loads: vec![LoadId { writer: 1, version: number as u64 }],
+            requested: 0,
+            scale: 0,
             affinity: None,
-            request: 1,
+            is_surging: false,
             secrets: Vec::new(),
             depends_on: Arc::default(),
             starts_after: Arc::default(),
         };
         let desired = [(bundle(number), desired)].into();
-        self.step(SchedulerInput::Desired { project: project.name, desired });
+        self.step(SchedulerInput::Desired { project: project.name.clone(), desired });
+        self.step(SchedulerInput::Scale {
+            project: project.name,
+            spec: bundle(number),
+            count: REPLICAS,
+            affinity: None,
+            applied: AppliedScale {
+                request: conduct_model::RequestId::from_u128(number as u128),
+                at: conduct_model::WallTime::default(),
+                spec: 0,
+                change: ScaleChange::To(REPLICAS),
+            },
+        });
     }
 }
 
@@ -224,7 +238,6 @@ fn cluster_state(nodes: u32) -> State {
             let id = bundle(number * 1_000 + loaded);
             let clock = ClockReading::Own(WallTime::from_millis(u64::from(loaded)));
             let _ = peer.load(clock, id, vec![8u8; 120]).expect("the state has capacity");
-            let _ = peer.set_scale(clock, id, 1, ()).expect("it was just loaded");
         }
         let _ = peer.mark_stored(peer.version());
         copy(&peer, &mut all);

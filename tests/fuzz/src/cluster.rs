@@ -13,7 +13,7 @@ use conduct_node::{
     Node, NodeType, Request, Restored, Settled, SettledMember, hostile,
 };
 use conduct_state::codec::{self, FRAME_BYTES_MAX};
-use conduct_state::{ClockReading, Delta, State, WriterId};
+use conduct_state::{ClockReading, Delta, RecordKey, State, WriterId};
 
 use crate::support::{Seeds, Target};
 
@@ -227,10 +227,10 @@ fn delta_seeds() -> Seeds {
     let mut peer = state(2);
     let clock = ClockReading::Own(now(0).wall);
     let _ = peer.load(clock, web(), ()).expect("the state has capacity");
-    let _ = peer.set_scale(clock, web(), 3, ()).expect("the bundle is loaded");
-    let _ = peer
-        .add_scale_offset(clock, web(), RequestId::from_u128(1), -1)
-        .expect("the bundle is loaded");
+    let object = RecordKey::Object("drain".into(), "node-1".into());
+    for value in [1, 2] {
+        let _ = peer.set(clock, object.clone(), value).expect("the state has capacity");
+    }
     let _ = peer.mark_stored(peer.version());
     let events = codec::encode(&peer.own_writes(0, FRAME_BYTES_MAX).expect("the peer has writes"));
 

@@ -25,9 +25,7 @@ use conduct_scheduler::{
     ReleaseId, ReleaseKind, ReportedInstance, Requests, Requirements, Rollout, RolloutCommand,
     RolloutRequest, RolloutResult, Schedule, ScheduleControl, Volume, VolumeRequest,
 };
-use conduct_state::{
-    NodeRecordKind, PayloadError, Record, RecordKey, SpecRecordKind, WriteId, codec,
-};
+use conduct_state::{NodeRecordKind, PayloadError, Record, RecordKey, WriteId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +33,6 @@ use crate::policies::ProjectPolicies;
 
 /// Maximum number of instances per spec.
 pub(crate) const SCALE_MAX: u32 = 1_000;
-
-/// Maximum number of IDs of superseded scale requests to remember per spec. They let a node
-/// recognize a retry of an old request instead of applying it again.
-pub(crate) const REPLACED_MAX: usize = 8;
 
 /// Number of recent unload requests that each node retains for deduplication.
 pub(crate) const UNLOADS_MAX: usize = 16;
@@ -94,21 +88,6 @@ pub(crate) struct LoadedSpec {
     /// features in it.
     pub feature_level: u16,
     pub descriptor: Arc<Descriptor>,
-}
-
-/// Details of the request that set a spec's desired instance count. The count itself is stored in
-/// the header of the replicated record.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct DesiredScale {
-    pub request: RequestId,
-    /// Restricts instances to nodes that also run the given spec.
-    pub affinity: Option<SpecId>,
-    /// IDs of the earlier scale requests that this one superseded, oldest first. Used to
-    /// deduplicate retries of those requests.
-    pub replaced: Vec<RequestId>,
-    /// Concurrent scale requests that this request overrode. An event tells their clients that they
-    /// were overridden.
-    pub concurrent: Vec<RequestId>,
 }
 
 /// Whether a node is a core node, an agent, or both.
@@ -876,11 +855,6 @@ pub(crate) fn drain_key(node: NodeKey) -> RecordKey {
     RecordKey::Object(Drain::KIND.into(), node.to_string().into())
 }
 
-/// Returns the key of the record that holds a spec's desired instance count.
-pub(crate) const fn scale_key(spec: SpecId) -> RecordKey {
-    RecordKey::Spec(spec, SpecRecordKind::Scale)
-}
-
 /// The decoded and indexed contents of all replicated records. Nothing is stored for nodes without
 /// instances, which saves memory in simulations with thousands of nodes.
 #[derive(Debug, Default)]
@@ -967,7 +941,6 @@ pub(crate) enum Change {
         spec: SpecId,
         before: Option<Arc<LoadedSpec>>,
     },
-    Scale(SpecId),
     Report(NodeKey),
     Instances {
         node: NodeKey,
@@ -1114,7 +1087,7 @@ impl Cluster {
 
         self.mark_key_changed(key);
         Ok(match key {
-            RecordKey::Spec(spec, SpecRecordKind::Load) => {
+            RecordKey::Spec(spec) => {
                 let loaded = payload::<LoadedSpec>(record)?;
                 let loaded = loaded.map(|loaded| SpecState {
                     requirements: Arc::new(requirements(
@@ -1126,11 +1099,6 @@ impl Cluster {
                 });
                 self.set_spec(*spec, loaded)
             }
-            RecordKey::Spec(spec, SpecRecordKind::Scale) => {
-                payload::<DesiredScale>(record)?;
-                Change::Scale(*spec)
-            }
-            RecordKey::Spec(spec, _) => Change::Scale(*spec),
             RecordKey::Node(node, NodeRecordKind::Report) => {
                 let report = payload::<NodeReport>(record)?;
                 self.set_has_proxy(*node, report.is_some_and(|report| report.has_proxy))
@@ -1183,7 +1151,7 @@ impl Cluster {
     fn mark_key_changed(&mut self, key: &RecordKey) {
         let Some(changed) = &mut self.changed else { return };
         match key {
-            RecordKey::Spec(spec, _) => _ = changed.insert(*spec),
+            RecordKey::Spec(spec) => _ = changed.insert(*spec),
             RecordKey::Assignment(project) => {
                 changed.extend(self.projects.get(project).into_iter().flatten());
             }
@@ -1222,8 +1190,7 @@ impl Cluster {
         self.mark_key_changed(key);
         self.unreadable.insert(key.clone());
         match key {
-            RecordKey::Spec(spec, SpecRecordKind::Load) => self.set_spec(*spec, None),
-            RecordKey::Spec(spec, _) => Change::Scale(*spec),
+            RecordKey::Spec(spec) => self.set_spec(*spec, None),
             RecordKey::Node(node, NodeRecordKind::Report) => self.set_has_proxy(*node, false),
             RecordKey::Node(node, NodeRecordKind::Instances(page)) => {
                 self.set_instances(*node, *page, None)
@@ -1561,8 +1528,7 @@ impl Cluster {
 
     /// Returns whether a spec is loaded, even if its record is unreadable.
     pub(crate) fn is_loaded(&self, spec: &SpecId) -> bool {
-        self.specs.contains_key(spec)
-            || self.unreadable.contains(&RecordKey::Spec(*spec, SpecRecordKind::Load))
+        self.specs.contains_key(spec) || self.unreadable.contains(&RecordKey::Spec(*spec))
     }
 
     pub(crate) fn loaded_specs(&self) -> impl Iterator<Item = SpecId> {
@@ -1571,7 +1537,7 @@ impl Cluster {
 
     pub(crate) fn unreadable_specs(&self) -> impl Iterator<Item = SpecId> {
         self.unreadable.iter().filter_map(|key| match key {
-            RecordKey::Spec(spec, SpecRecordKind::Load) => Some(*spec),
+            RecordKey::Spec(spec) => Some(*spec),
             _ => None,
         })
     }
@@ -1622,9 +1588,9 @@ impl Cluster {
         skipped_everywhere: &SortedSet<SpecId>,
     ) -> SortedSet<ProjectName> {
         let unreadable = self.unreadable.iter().filter_map(|key| match key {
-            RecordKey::Spec(spec, _) if skipped_everywhere.contains(spec) => None,
+            RecordKey::Spec(spec) if skipped_everywhere.contains(spec) => None,
             RecordKey::Assignment(project) => Some(project.clone()),
-            RecordKey::Spec(spec, _) => self.project_of(spec),
+            RecordKey::Spec(spec) => self.project_of(spec),
             RecordKey::Object(kind, name) => project_of_request(kind, name),
             _ => None,
         });

@@ -1,4 +1,4 @@
-//! Client command handling. Commands that change the cluster, such as loading or scaling a spec,
+//! Client command handling. Commands that change the cluster, such as loading a spec,
 //! draining a node or setting an object, write a replicated record. They are acknowledged only
 //! after a quorum of voters has confirmed the write.
 
@@ -7,18 +7,19 @@ use std::sync::Arc;
 use conduct_membership::{Input as MembershipInput, RestartResponse};
 use conduct_model::{Digest, NodeKey, ProjectName, RequestId, SortedMap, SpecId, WallTime};
 use conduct_scheduler::{
-    InstanceState, RolloutEnd, RolloutRequest, Schedule, SchedulerInput, SchedulerMessage,
+    InstanceState, RolloutEnd, RolloutRequest, ScaleChange, Schedule, SchedulerInput,
+    SchedulerMessage,
 };
 use conduct_state::{
-    ClockReading, LossCause, LostRequest, NodeRecordKind, Record, RecordKey, SpecRecordKind,
-    StateError, WriteId, Written, codec,
+    ClockReading, LostRequest, NodeRecordKind, Record, RecordKey, StateError, WriteId, Written,
+    codec,
 };
 
 use crate::admission::check_members;
 use crate::cluster::{
-    Claim, DesiredScale, Drain, FinishedRollout, HELD_KINDS, LoadedSpec, NodeState, Object,
-    ObjectRecord, REPLACED_MAX, Revocation, SCALE_MAX, Secret, UNLOADS_MAX, UnloadEntry, Unloads,
-    digests, project_of_request, rollout_name, scale_key,
+    Claim, Drain, FinishedRollout, HELD_KINDS, LoadedSpec, NodeState, Object, ObjectRecord,
+    Revocation, Secret, UNLOADS_MAX, UnloadEntry, Unloads, digests, project_of_request,
+    rollout_name,
 };
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, CommandRejection, Load, Reply, Request};
@@ -28,6 +29,7 @@ use crate::messages::ConfirmationId;
 use crate::node::{ClaimSubject, Node, ReportState};
 use crate::persistence::{AfterWrite, Entry, RequestRecord};
 use crate::quorum_reads::Reader;
+use crate::requests::{OwnerRequest, ScaleRequest};
 use crate::shared::EventSubject;
 
 /// Maximum number of commands that can await acknowledgement at once.
@@ -91,21 +93,16 @@ impl Node {
             Command::Unload { spec } => self
                 .write_rejection()
                 .or_else(|| self.reads.begin(&mut self.shared, Reader::Unload(client, id, spec))),
-            Command::Edit { project, edit } => self.begin_edit(client, id, project, edit),
+            Command::Edit { project, edit } => {
+                self.begin_edit(client, id, project, OwnerRequest::Release(edit))
+            }
             Command::Scale { spec, scale, affinity } => {
-                let instances = if scale == 1 { "instance" } else { "instances" };
-                let beside = affinity.map(|other| format!(" beside {}", other.short()));
-                let description = format!("run {scale} {instances}{}", beside.unwrap_or_default());
-                self.submit_change(client, id, description, Some(spec), |node| {
-                    node.set_scale(id, spec, scale, affinity)
-                })
+                let change = ScaleChange::To(scale);
+                self.begin_scale(client, id, ScaleRequest { spec, change, affinity })
             }
             Command::Offset { spec, by } => {
-                let more = if by < 0 { "fewer" } else { "more" };
-                let description = format!("run {} {more}", by.unsigned_abs());
-                self.submit_change(client, id, description, Some(spec), |node| {
-                    node.scale_by(id, spec, by)
-                })
+                let change = ScaleChange::By(by);
+                self.begin_scale(client, id, ScaleRequest { spec, change, affinity: None })
             }
             Command::Claim { spec, takes_over } => {
                 self.begin_claim(client, id, ClaimSubject::Names { spec, takes_over })
@@ -355,7 +352,7 @@ impl Node {
         let cluster = &self.shared.cluster;
         let key = self.shared.state.record(write).map(|record| record.key());
         let (project, needs_skipped_specs) = match key {
-            Some(RecordKey::Spec(_, SpecRecordKind::Load)) => (None, false),
+            Some(RecordKey::Spec(_)) => (None, false),
             Some(RecordKey::Object(kind, name)) => {
                 (project_of_request(kind, name), HELD_KINDS.contains(&&**kind))
             }
@@ -390,13 +387,6 @@ impl Node {
         self.shared.publish_about(about, EventKind::Written { durability });
 
         self.remove_tombstone(write);
-        if let Some(spec) = spec.filter(|spec| self.shared.cluster.specs.contains_key(spec)) {
-            // Compact the offsets into one record, so that they do not accumulate.
-            let compacted = self.shared.state.compact_offsets(self.shared.now.wall, spec);
-            if let Some(outcome) = compacted.transpose() {
-                self.apply_write_result(outcome);
-            }
-        }
     }
 
     /// Removes a deleted object's tombstone once a quorum has confirmed the deletion. For a secret,
@@ -561,8 +551,7 @@ impl Node {
     /// is empty unless the write loads a spec.
     fn required_archives(&self, spec: Option<SpecId>, write: WriteId) -> Vec<(Digest, u64)> {
         let record = self.shared.state.record(write);
-        let is_load = record
-            .is_some_and(|record| matches!(record.key(), RecordKey::Spec(_, SpecRecordKind::Load)));
+        let is_load = record.is_some_and(|record| matches!(record.key(), RecordKey::Spec(_)));
         if !is_load {
             return Vec::new();
         }
@@ -644,7 +633,7 @@ impl Node {
 
         let scale = self.requested_scale(spec);
         let is_rolling = cluster.rollout_of(&spec).is_some_and(|rollout| !rollout.is_finished());
-        let is_desired = is_rolling || scale.is_some_and(|(scale, _)| scale > 0);
+        let is_desired = is_rolling || scale.is_some_and(|scale| scale.count > 0);
         let assignment = if is_desired { cluster.assignment_of(&spec) } else { None };
         let assigned = assignment.map_or(0, |assignment| {
             let instances = assignment.instances();
@@ -654,77 +643,7 @@ impl Node {
         reported.count().max(assigned) as u32
     }
 
-    // Scaling and draining.
-
-    fn set_scale(
-        &mut self,
-        request: RequestId,
-        spec: SpecId,
-        scale: u32,
-        affinity: Option<SpecId>,
-    ) -> Result<CommandWrite, CommandRejection> {
-        check_scale(scale.into())?;
-        let specs = &self.shared.cluster.specs;
-        if !specs.contains_key(&spec) {
-            return Err(CommandRejection::NotLoaded(spec));
-        }
-        if let Some(target) = affinity.filter(|beside| !specs.contains_key(beside)) {
-            return Err(CommandRejection::AffinityNotLoaded(target));
-        }
-
-        if let Some(record) = self.shared.state.get(&scale_key(spec))
-            && let Some(before) = self.shared.payload::<DesiredScale>(record)
-            && (before.request == request || before.replaced.contains(&request))
-        {
-            return Ok(record.id().into());
-        }
-
-        let desired = DesiredScale {
-            request,
-            affinity,
-            replaced: self.replaced_requests(spec),
-            concurrent: Vec::new(),
-        };
-        let clock = ClockReading::Own(self.shared.now.wall);
-        let written = self.shared.state.set_scale(clock, spec, scale, desired)?;
-        Ok(written.into())
-    }
-
-    /// Returns the IDs of the earlier scale requests that are overridden if the spec is scaled now,
-    /// oldest first.
-    fn replaced_requests(&self, spec: SpecId) -> Vec<RequestId> {
-        let before = self.shared.read::<DesiredScale>(&scale_key(spec));
-        let mut replaced = before
-            .map_or_else(Vec::new, |before| [&before.replaced[..], &[before.request]].concat());
-        replaced.extend(self.shared.state.offset_requests(spec));
-        keep_latest(replaced)
-    }
-
-    fn scale_by(
-        &mut self,
-        request: RequestId,
-        spec: SpecId,
-        by: i32,
-    ) -> Result<CommandWrite, CommandRejection> {
-        if !self.shared.cluster.specs.contains_key(&spec) {
-            return Err(CommandRejection::NotLoaded(spec));
-        }
-        // A scale set by a deployment has no record to add an offset to, so set an absolute scale.
-        if let Some((scale, _)) = self.planned_scale(spec) {
-            return self.set_scale(request, spec, scale.saturating_add_signed(by), None);
-        }
-
-        let scale = self.shared.state.scale(spec).map_or(0, |scale| scale.desired);
-        check_scale(i64::from(scale) + i64::from(by))?;
-        let key = RecordKey::Spec(spec, SpecRecordKind::Offset(request));
-        let clock = ClockReading::Own(self.shared.now.wall);
-        if let Some(written) = self.shared.state.add_scale_offset(clock, spec, request, by)? {
-            return Ok(written.into());
-        }
-
-        let record = self.shared.state.get(&key).ok_or(CommandRejection::NotLoaded(spec))?;
-        Ok(record.id().into())
-    }
+    // Nodes and objects.
 
     fn set_drain(
         &mut self,
@@ -806,8 +725,8 @@ impl Node {
         Ok(())
     }
 
-    /// Writes a finished rollout's result and final replica counts. Does not wait for a quorum: if
-    /// the writes are lost, the next node to schedule the project repeats them.
+    /// Writes a finished rollout's result. Does not wait for a quorum: if the write is lost, the
+    /// project's next owner repeats it.
     pub(crate) fn finish_rollout(&mut self, project: &ProjectName, end: RolloutEnd) {
         let name = rollout_name(project, end.id);
         let cluster = &self.shared.cluster;
@@ -824,24 +743,8 @@ impl Node {
             rollout.map_or((request.old, request.new), |rollout| (rollout.old, rollout.new));
         let ended = FinishedRollout { result: end.result, at: self.shared.now.wall, old, new };
 
-        let write = |node: &mut Node| {
-            for (spec, scale, affinity) in end.scales {
-                let affinity =
-                    affinity.filter(|other| node.shared.cluster.specs.contains_key(other));
-                let change = node.set_scale(end.id, spec, scale, affinity)?;
-                change.written.into_iter().for_each(|written| node.apply_written(written));
-            }
-            node.set_object(end.id, FinishedRollout::KIND, &name, Some(codec::encode(&ended)))
-        };
-        match write(self) {
-            Ok(change) => {
-                change.written.into_iter().for_each(|written| self.apply_written(written));
-                self.shared.persistence.after_writes(AfterWrite::Requests(project.clone()));
-            }
-            Err(rejection) => {
-                self.shared.publish(EventKind::WriteRejected { reason: rejection.to_string() });
-            }
-        }
+        self.set_object_unconfirmed(end.id, &name, &ended);
+        self.shared.persistence.after_writes(AfterWrite::Requests(project.clone()));
     }
 
     /// Writes a replicated object without waiting for a quorum. Used by a project's owner node,
@@ -907,7 +810,7 @@ impl Node {
             return;
         };
 
-        match self.rewrite(&record, None, ClockReading::Peer(clock)) {
+        match self.rewrite(&record, ClockReading::Peer(clock)) {
             None => {}
             Some(Ok(written)) => {
                 self.confirmations.restart(id, written.id);
@@ -930,12 +833,8 @@ impl Node {
     /// old request.
     fn find_superseded(&self, write: WriteId) -> Option<LostRequest> {
         let record = self.shared.state.record(write)?;
-        // An offset has no winner if an unload removed the scale record while a concurrent load
-        // survived.
-        let winner = self.shared.state.get(&scale_key(record.key().spec()?));
-        let to = winner.map_or(LossCause::Unload, |winner| LossCause::Race(winner.id()));
-        (!self.shared.state.is_in_effect(record))
-            .then(|| LostRequest { record: Arc::clone(record), cause: to })
+        let winner = self.shared.state.get(record.key())?.id();
+        (winner != write).then(|| LostRequest { record: Arc::clone(record), winner })
     }
 
     /// Retries a client's write if a concurrent write overrode it before it was acknowledged.
@@ -958,20 +857,12 @@ impl Node {
             return false;
         }
 
-        let winner = match lost.cause {
-            LossCause::Race(winner) => self.shared.state.record(winner).cloned(),
-            LossCause::Unload => None,
-        };
         let clock = ClockReading::Own(self.shared.now.wall);
-        match self.rewrite(&lost.record, winner.as_deref(), clock) {
+        match self.rewrite(&lost.record, clock) {
             None => return false,
             Some(Ok(written)) => {
                 self.confirmations.reissue(id, written.id);
                 self.apply_rewritten(request, written);
-            }
-            // The request takes effect after all if the disk fails before it has stored the unload.
-            Some(Err(StateError::NotLoaded(spec))) => {
-                self.shared.persistence.after_writes(AfterWrite::Unloaded(id, spec));
             }
             Some(Err(error)) => {
                 self.confirmations.remove(id);
@@ -981,120 +872,32 @@ impl Node {
         true
     }
 
-    /// Rejects a waiting request for a spec, once the unload that overrode it is on disk.
-    pub(crate) fn reject_unloaded(&mut self, id: ConfirmationId, spec: SpecId) {
-        if !self.shared.cluster.is_loaded(&spec)
-            && let Some(confirmation) = self.confirmations.remove(id)
-            && let Purpose::Request(request) = confirmation.purpose
-        {
-            self.reject_request(request, CommandRejection::NotLoaded(spec));
-        }
-    }
-
-    /// Repeats a client's write with a newer timestamp after it lost to the conflicting write
-    /// `winner`. Returns `None` if this kind of write is never repeated.
+    /// Repeats a client's write of an object with a new timestamp. Returns `None` for other records.
     fn rewrite(
         &mut self,
         record: &Record,
-        winner: Option<&Record>,
         clock: ClockReading,
     ) -> Option<Result<Written, StateError>> {
-        Some(match *record.key() {
-            RecordKey::Spec(spec, SpecRecordKind::Scale) => {
-                let scale = u32::try_from(record.amount()).unwrap_or(0);
-                let mut desired =
-                    DesiredScale::clone(&*self.shared.payload::<DesiredScale>(record)?);
-                let winner = winner.and_then(|record| self.shared.payload::<DesiredScale>(record));
-                desired.concurrent.extend(winner.map(|winner| winner.request));
-                // Also supersede the requests that replaced this one in the meantime.
-                for request in self.replaced_requests(spec) {
-                    if request != desired.request && !desired.replaced.contains(&request) {
-                        desired.replaced.push(request);
-                    }
-                }
-                desired.replaced = keep_latest(desired.replaced);
-                self.shared.state.set_scale(clock, spec, scale, desired)
-            }
-            RecordKey::Spec(spec, SpecRecordKind::Offset(request)) => {
-                let by = i32::try_from(record.amount()).unwrap_or(0);
-                self.remove_record(record.key());
-                let written = self.shared.state.add_scale_offset(clock, spec, request, by);
-                written.and_then(|written| written.ok_or(StateError::NotLoaded(spec)))
-            }
-            RecordKey::Object(..) => {
-                let object = self.shared.payload::<ObjectRecord>(record)?;
-                self.shared.state.set(clock, record.key().clone(), ObjectRecord::clone(&object))
-            }
-            _ => return None,
-        })
+        object_kind(record.key())?;
+        let object = self.shared.payload::<ObjectRecord>(record)?;
+        Some(self.shared.state.set(clock, record.key().clone(), ObjectRecord::clone(&object)))
     }
 
-    /// Withdraws an abandoned attempt of a scale request that succeeded on another node and has since
-    /// been replaced. With a timestamp from a fast clock, it would undo that later request.
-    pub(crate) fn withdraw_stale_attempt(&mut self, spec: SpecId) {
-        let shared = &self.shared;
-        let Some(winner) = shared.state.get(&scale_key(spec)) else { return };
-        let replaces = |new: &Record, old: &Record| {
-            let [new, old] = [new, old].map(|record| shared.payload::<DesiredScale>(record));
-            new.zip(old).is_some_and(|(new, old)| new.replaced.contains(&old.request))
-        };
-        let later = shared.state.scale_requests(spec).iter().find(|other| {
-            other.id() != winner.id() && replaces(other, winner) && !replaces(winner, other)
-        });
-
-        if let Some(later) = later.cloned()
-            && let Some(details) = shared.payload::<DesiredScale>(&later)
-            && shared.config.node_type.is_core()
-            && !shared.persistence.is_failing()
-        {
-            let stale = Arc::clone(winner);
-            let details = DesiredScale::clone(&details);
-            let outcome = self.shared.state.reinstate_scale(&stale, &later, details);
-            self.apply_write_result(outcome);
-        }
-    }
-
-    /// Returns whether a request that lost to a stale attempt is back in effect, possibly as a copy.
-    pub(crate) fn is_reinstated(&self, lost: &Record) -> bool {
-        let state = &self.shared.state;
-        match lost.key() {
-            key @ RecordKey::Spec(_, SpecRecordKind::Scale) => {
-                state.get(key).is_some_and(|current| current.rank() == lost.rank())
-            }
-            _ => state.is_in_effect(lost),
-        }
-    }
-
-    /// Publishes an event to tell a client that another change has overridden its request. Called
-    /// for requests that were submitted through this node.
-    pub(crate) fn handle_request_superseded(&mut self, lost: &LostRequest) {
+    /// Withdraws a write of this node that lost to a concurrent one, so that it cannot resurface if a
+    /// node with a slow clock replaces the winner. A retry by a client that got no reply then counts
+    /// as a new request.
+    ///
+    /// Keeps the write if it was or may still be acknowledged: the winner may be restamped from a slow
+    /// clock and lose, and withdrawing both would leave no value.
+    pub(crate) fn withdraw_request(&mut self, lost: &LostRequest) {
         let write = lost.record.id();
-        let request = self.requests.find_by_write(write);
-        if let Some(spec) = lost.record.key().spec() {
-            let by = match lost.cause {
-                LossCause::Race(winner) => match self.shared.state.record(winner) {
-                    Some(winner) => concurrent_scale_message(winner.amount()),
-                    None => "another scale was requested concurrently".to_owned(),
-                },
-                LossCause::Unload => "the release was removed".to_owned(),
-            };
-            self.publish_superseded(request, spec, by);
-        }
-
-        // Withdraw the losing request, so that it cannot resurface if a node with a slow clock
-        // replaces the winner. A retry by a client that got no reply then counts as a new request.
-        //
-        // Keep the request if it was or may still be acknowledged: the winner may be restamped from
-        // a slow clock and lose, and withdrawing both would leave a desired scale of zero.
-        let (Some(request), LossCause::Race(winner)) = (request, lost.cause) else {
-            return;
-        };
+        let Some(request) = self.requests.find_by_write(write) else { return };
         let stage = self.requests.get(&request).map(|request| &request.stage);
         if !matches!(stage, Some(Stage::Unconfirmed)) {
             return;
         }
 
-        match self.shared.state.withdraw(write, winner) {
+        match self.shared.state.withdraw(write, lost.winner) {
             Ok(Some(written)) => {
                 self.discard_request(request);
                 self.apply_written(written);
@@ -1103,52 +906,8 @@ impl Node {
             Err(error) => self.apply_write_result(Err(error)),
         }
     }
-
-    /// Publishes an event for each scale request that was overridden by a concurrent one. `scale`
-    /// is the record of the winning request. Each node reports only the requests that were
-    /// submitted through it.
-    pub(crate) fn report_superseded_scales(&mut self, scale: &Record) {
-        let RecordKey::Spec(spec, SpecRecordKind::Scale) = scale.key() else {
-            return;
-        };
-        let desired = self.shared.payload::<DesiredScale>(scale);
-        for request in desired.iter().flat_map(|desired| &desired.concurrent) {
-            if self.requests.contains(request) {
-                self.publish_superseded(
-                    Some(*request),
-                    *spec,
-                    concurrent_scale_message(scale.amount()),
-                );
-            }
-        }
-    }
-
-    fn publish_superseded(&mut self, request: Option<RequestId>, spec: SpecId, by: String) {
-        let about = EventSubject { request, spec: Some(spec), instance: None };
-        self.shared.publish_about(about, EventKind::Superseded { by });
-    }
 }
 
 fn object_kind(key: &RecordKey) -> Option<&str> {
     if let RecordKey::Object(kind, _) = key { Some(kind) } else { None }
-}
-
-fn concurrent_scale_message(scale: i64) -> String {
-    format!("scale {scale} was requested concurrently")
-}
-
-fn check_scale(wanted: i64) -> Result<(), CommandRejection> {
-    if wanted <= SCALE_MAX.into() {
-        return Ok(());
-    }
-    Err(CommandRejection::ScaleTooLarge {
-        wanted: u32::try_from(wanted).unwrap_or(u32::MAX),
-        max: SCALE_MAX,
-    })
-}
-
-fn keep_latest(mut requests: Vec<RequestId>) -> Vec<RequestId> {
-    let surplus = requests.len().saturating_sub(REPLACED_MAX);
-    requests.drain(..surplus);
-    requests
 }

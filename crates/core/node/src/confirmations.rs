@@ -10,7 +10,7 @@ use conduct_model::{
     Digest, NodeKey, ProjectName, RequestId, SortedMap, SortedSet, Time, TimeSpan, WallTime,
 };
 use conduct_scheduler::{SchedulerInput, Version};
-use conduct_state::{RecordKey, SpecRecordKind, WriteId};
+use conduct_state::{RecordKey, WriteId};
 
 use crate::archives::Archives;
 use crate::driver::ClientHandle;
@@ -18,6 +18,7 @@ use crate::messages::{
     ConfirmCondition, ConfirmRequest, ConfirmResponse, ConfirmResult, ConfirmationId, Message,
 };
 use crate::persistence::{AfterWrite, Entry, Persistence, RequestRecord};
+use crate::scales::required_loads;
 use crate::shared::{Shared, Work};
 use crate::sync::DELTA_BYTES_MAX;
 
@@ -391,18 +392,16 @@ impl Confirmations {
         let write = confirmation.write;
         let subject = match &confirmation.purpose {
             Purpose::Assignment { project, version } => {
-                ConfirmCondition::Assignment(project.clone(), version.epoch)
+                let loads = required_loads(shared, project);
+                ConfirmCondition::Assignment(project.clone(), version.epoch, loads)
             }
             Purpose::Claim(_) => ConfirmCondition::Nothing,
             Purpose::Request(_) if !confirmation.archives.is_empty() => {
                 ConfirmCondition::Archives(confirmation.archives.clone())
             }
             Purpose::Request(_) => match shared.state.record(write) {
-                Some(record)
-                    if !matches!(record.key(), RecordKey::Spec(_, SpecRecordKind::Load)) =>
-                {
-                    let spec = record.key().spec();
-                    ConfirmCondition::Request(spec.map(|spec| (spec, record.loads().to_vec())))
+                Some(record) if !matches!(record.key(), RecordKey::Spec(_)) => {
+                    ConfirmCondition::Request
                 }
                 _ => ConfirmCondition::Nothing,
             },

@@ -552,7 +552,7 @@ pub struct QuarantineStatus {
 }
 
 /// The reason why a command was rejected.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum CommandRejection {
     #[error(transparent)]
     Edit(AdmissionError),

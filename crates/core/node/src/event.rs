@@ -56,7 +56,6 @@ pub enum EventKind {
     // A quorum has persisted the requested change.
     Written { durability: u32 },
     // Another request replaced this one, or its spec was unloaded meanwhile.
-    Superseded { by: String },
     ReplicationStarted { archive: Digest, to: NodeKey },
     ArchiveVerified { archive: Digest },
     ReplicationFailed { archive: Digest, from: NodeKey, reason: String },
@@ -179,7 +178,6 @@ impl EventKind {
             K::Requested { .. } => "requested",
             K::Rejected { .. } => "rejected",
             K::Written { .. } => "written",
-            K::Superseded { .. } => "superseded",
             K::ReplicationStarted { .. } => "replicationStarted",
             K::ArchiveVerified { .. } => "archiveVerified",
             K::ReplicationFailed { .. } => "replicationFailed",
@@ -256,7 +254,6 @@ impl EventKind {
             K::Written { durability } => {
                 format!("written to {}", pluralize(*durability, "disk", "disks"))
             }
-            K::Superseded { by } => format!("superseded: {by}"),
             K::ReplicationStarted { archive, to } => {
                 format!("copying {} to {}", archive.short(), name(*to))
             }

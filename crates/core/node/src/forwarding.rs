@@ -1,9 +1,9 @@
-//! Carries an [`Edit`] from any node to the project's owner, which alone writes releases.
+//! Carries an edit from any node to the project's owner, which alone writes releases and counts.
 //!
-//! The owner reads from a quorum, applies the edit, and starts the release. The release exists once a
-//! quorum has stored the assignment that names it, so an owner that has been replaced cannot create
-//! one. If the owner changes meanwhile, the edit is sent again, and its request ID keeps it from
-//! being applied twice.
+//! The owner reads from a quorum, and applies the edit. It takes effect once a quorum has stored the
+//! assignment that includes it, so an owner that has been replaced cannot change anything. If the
+//! owner changes meanwhile, the edit is sent again, and its request ID keeps it from being applied
+//! twice.
 
 use conduct_membership::Delivery;
 use conduct_model::previews::is_preview;
@@ -12,14 +12,16 @@ use conduct_scheduler::{Release, ReleaseId, SchedulerInput};
 
 use crate::cluster::{Claim, rollout_name};
 use crate::driver::{ClientHandle, CommandRejection, Reply};
+use crate::event::EventKind;
 use crate::messages::{EditMessage, Message};
 use crate::node::{Edits, IncomingEdit, IncomingStage, Node, OutgoingEdit, OutgoingStage};
 use crate::quorum_reads::Reader;
 use crate::quotas::QuotaRequest;
-use crate::requests::{AdmissionError, Edit};
+use crate::requests::{AdmissionError, Edit, OwnerRequest, ScaleRequest};
+use crate::shared::EventSubject;
 use crate::view::View;
 
-/// How long a client waits for its release. Covers a failover of the owner.
+/// How long a client waits for its edit. Covers a failover of the owner.
 const FORWARD_TIMEOUT: TimeSpan = TimeSpan::secs(10);
 /// How long an owner keeps an edit that it cannot apply or commit.
 const OWNER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
@@ -47,13 +49,41 @@ impl Edits {
 }
 
 impl Node {
+    /// Starts to forward a client's scale request. Returns the reply, unless it is deferred.
+    pub(crate) fn begin_scale(
+        &mut self,
+        client: ClientHandle,
+        request: RequestId,
+        scale: ScaleRequest,
+    ) -> Option<Reply> {
+        let Some(descriptor) = self.shared.cluster.descriptor(&scale.spec) else {
+            let not_loaded = Reply::Rejected(CommandRejection::NotLoaded(scale.spec));
+            return self.write_rejection().or(Some(not_loaded));
+        };
+        let project = descriptor.project.name.clone();
+        let reply = self.begin_edit(client, request, project, OwnerRequest::Scale(scale));
+        if reply.is_none() {
+            self.publish_about_scale(
+                request,
+                scale,
+                EventKind::Requested { what: scale.describe() },
+            );
+        }
+        reply
+    }
+
+    fn publish_about_scale(&mut self, request: RequestId, scale: ScaleRequest, kind: EventKind) {
+        let about = EventSubject { request: Some(request), spec: Some(scale.spec), instance: None };
+        self.shared.publish_about(about, kind);
+    }
+
     /// Starts to forward a client's edit. Returns the reply, unless it is deferred.
     pub(crate) fn begin_edit(
         &mut self,
         client: ClientHandle,
         request: RequestId,
         project: ProjectName,
-        edit: Box<Edit>,
+        edit: OwnerRequest,
     ) -> Option<Reply> {
         let waiting = self.edits.outgoing.len();
         if waiting >= EDITS_MAX {
@@ -61,6 +91,15 @@ impl Node {
         }
         if let Some(rejection) = self.write_rejection() {
             return Some(rejection);
+        }
+
+        let is_other_scale = |other: &OutgoingEdit| {
+            matches!(other.edit, OwnerRequest::Scale(_)) && other.edit != edit
+        };
+        if self.requests.contains(&request)
+            || self.edits.outgoing.get(&request).is_some_and(is_other_scale)
+        {
+            return Some(Reply::Rejected(CommandRejection::RequestIdReused));
         }
 
         let now = self.shared.now.time;
@@ -117,7 +156,7 @@ impl Node {
                 }
             }
             (EditMessage::Rejected(error), Some(_)) => {
-                self.finish_edit(request, &Reply::Rejected(CommandRejection::Edit(error)));
+                self.finish_edit(request, &Reply::Rejected(error));
             }
             (EditMessage::Retry { may_have_applied }, Some(outgoing)) => {
                 outgoing.may_have_applied |= may_have_applied;
@@ -135,9 +174,18 @@ impl Node {
     }
 
     fn finish_edit(&mut self, request: RequestId, reply: &Reply) {
-        for client in
-            self.edits.outgoing.remove(&request).into_iter().flat_map(|outgoing| outgoing.clients)
-        {
+        let Some(outgoing) = self.edits.outgoing.remove(&request) else { return };
+        match (outgoing.edit, reply) {
+            (OwnerRequest::Scale(scale), &Reply::Acknowledged { durability }) => {
+                self.publish_about_scale(request, scale, EventKind::Written { durability });
+            }
+            (OwnerRequest::Scale(scale), Reply::Rejected(rejection)) => {
+                let reason = rejection.to_string();
+                self.publish_about_scale(request, scale, EventKind::Rejected { reason });
+            }
+            _ => {}
+        }
+        for client in outgoing.clients {
             self.shared.reply(client, request, reply.clone());
         }
     }
@@ -211,14 +259,21 @@ impl Node {
                 let may_have_applied = matches!(stage, IncomingStage::Committing(_));
                 Some(EditMessage::Retry { may_have_applied })
             }
-            IncomingStage::Queued if self.can_start_release(project) => {
-                if let Err(error) = self.apply_edit(project, *request, edit) {
-                    return Some(EditMessage::Rejected(error));
+            IncomingStage::Queued => {
+                let result = match edit {
+                    OwnerRequest::Scale(scale) => self.apply_scale(project, *request, *scale),
+                    OwnerRequest::Release(_) if !self.can_start_release(project) => return None,
+                    OwnerRequest::Release(edit) => {
+                        self.apply_edit(project, *request, edit).map_err(CommandRejection::Edit)
+                    }
+                };
+                if let Err(rejection) = result {
+                    return Some(EditMessage::Rejected(rejection));
                 }
                 *stage = IncomingStage::Committing(self.shared.scheduler.latest_version(project)?);
                 self.advance_incoming(incoming)
             }
-            IncomingStage::Reading | IncomingStage::Queued | IncomingStage::Committing(_) => None,
+            IncomingStage::Reading | IncomingStage::Committing(_) => None,
         }
     }
 

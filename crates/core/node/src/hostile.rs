@@ -131,8 +131,6 @@ impl Node {
         let _ = state.put(Draft::new(report, highest, self.own_report()));
 
         for (spec, known) in &self.shared.cluster.specs {
-            let _ = state.set_scale(clock, *spec, 0, ());
-            let _ = state.add_scale_offset(clock, *spec, RequestId::from_u128(2), 5);
             let _ = state.unload(*spec);
             let _ = state.load(clock, *spec, known.loaded.as_ref().clone());
         }

@@ -45,6 +45,7 @@ mod records;
 mod recovery;
 mod requests;
 mod restore;
+mod scales;
 mod secrets;
 mod shared;
 mod subnets;
@@ -87,6 +88,7 @@ pub use persistence::{
 };
 pub use quotas::QuotaRequest;
 pub use requests::{AdmissionError, Definition, Edit, ProjectChange};
+pub use scales::stored_scale;
 pub use view::{
     DesiredView, InstanceView, MemberView, SpecDiagnosis, SpecView, View, ViewFingerprint,
     VolumeView,

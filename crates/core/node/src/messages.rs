@@ -12,8 +12,9 @@ use conduct_state::{Delta, NodeRecordKind, Rank, Summary, VersionVector, WriteId
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ArchivePage, InstancePage, NodeReport};
+use crate::driver::CommandRejection;
 use crate::driver::{Effect, LeasePriority};
-use crate::requests::{AdmissionError, Edit};
+use crate::requests::OwnerRequest;
 
 /// A status report from an agent, which a voter stores as one replicated record on the agent's
 /// behalf.
@@ -101,10 +102,10 @@ pub(crate) enum Message {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum EditMessage {
-    Request(ProjectName, Box<Edit>),
-    /// A quorum has stored this version of the assignment, which includes the release.
+    Request(ProjectName, OwnerRequest),
+    /// A quorum has stored this version of the assignment, which includes the edit.
     Accepted(conduct_scheduler::Version),
-    Rejected(AdmissionError),
+    Rejected(CommandRejection),
     /// The sender is not the owner, or has given up.
     Retry {
         may_have_applied: bool,
@@ -172,12 +173,11 @@ pub(crate) enum ConfirmCondition {
     Archives(Vec<(Digest, u64)>),
     /// The write is a project's assignment. Contains the epoch in which the writer was elected as
     /// the project's owner node. A voter that has since voted in a later election must reject the
-    /// write.
-    Assignment(ProjectName, Epoch),
-    /// The write comes from a client request. For a request about a spec, holds the spec ID and the
-    /// IDs of the writes that loaded the spec. The voter responds with `Superseded` if a newer
-    /// request has overridden this one, or if the spec has since been unloaded.
-    Request(Option<(SpecId, Vec<WriteId>)>),
+    /// write. The voter must also have the listed writes, which load the specs that have a count.
+    Assignment(ProjectName, Epoch, Vec<WriteId>),
+    /// The write comes from a client request. The voter responds with `Superseded` if a concurrent
+    /// request has overridden it.
+    Request,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -55,7 +55,7 @@ use crate::persistence::{
     AfterWrite, CrashGuard, Entries, Fingerprint, PendingRecovery, Restored, SettledMember,
 };
 use crate::quorum_reads::QuorumReads;
-use crate::requests::Edit;
+use crate::requests::OwnerRequest;
 use crate::shared::{Random, Shared, Work, is_live_status, mix, rendezvous_hash};
 use crate::sync::{DELTA_BYTES_MAX, Sync};
 use crate::watch::Watch;
@@ -205,7 +205,7 @@ pub(crate) struct Edits {
 pub(crate) struct OutgoingEdit {
     pub(crate) clients: Vec<ClientHandle>,
     pub(crate) project: ProjectName,
-    pub(crate) edit: Box<Edit>,
+    pub(crate) edit: OwnerRequest,
     pub(crate) deadline: Time,
     pub(crate) may_have_applied: bool,
     pub(crate) stage: OutgoingStage,
@@ -215,7 +215,7 @@ pub(crate) struct OutgoingEdit {
 pub(crate) enum OutgoingStage {
     SendAt(Time),
     AtOwner(NodeKey),
-    /// The client gets its reply once it can read the release from this node.
+    /// The client gets its reply once it can read the change from this node.
     Replicating(Version),
 }
 
@@ -224,7 +224,7 @@ pub(crate) struct IncomingEdit {
     pub(crate) from: NodeKey,
     pub(crate) request: RequestId,
     pub(crate) project: ProjectName,
-    pub(crate) edit: Box<Edit>,
+    pub(crate) edit: OwnerRequest,
     pub(crate) deadline: Time,
     pub(crate) stage: IncomingStage,
 }
@@ -498,6 +498,9 @@ impl Node {
             self.prune_old_writers();
             self.continue_recovery();
             self.remove_abandoned_claims();
+            for project in Vec::from_iter(self.shared.scheduler.owned_projects().cloned()) {
+                self.forget_unloaded_scales(&project);
+            }
         }
 
         if self.confirmations.due() <= self.shared.now.time {
@@ -593,7 +596,6 @@ impl Node {
             AfterWrite::OwnRecords(version) => self.handle_local_writes_stored(version),
             AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
             AfterWrite::Requests(project) => self.update_scheduler_requests(project),
-            AfterWrite::Unloaded(id, spec) => self.reject_unloaded(id, spec),
             AfterWrite::ForcedVoters => self.finish_forced_majority(&Reply::Done),
             AfterWrite::FinalReports => self.handle_final_reports_sent(),
             AfterWrite::Confirm(id) => self.confirmations.handle_stored(shared, archives, id),

@@ -82,8 +82,6 @@ pub(crate) enum AfterWrite {
     /// A write that is waiting for a quorum has reached the local disk, so this node now counts
     /// toward that quorum.
     Confirm(ConfirmationId),
-    /// The spec of a request that is waiting for a quorum has been unloaded.
-    Unloaded(ConfirmationId, SpecId),
 }
 
 /// Tracks a node's unpersisted writes and the effects that wait for them.
@@ -430,6 +428,8 @@ pub(crate) struct KnownChange {
     pub(crate) write: WriteId,
     pub(crate) at: WallTime,
     pub(crate) what: String,
+    /// For a scale request, its ID and the load of its spec. `write` is then the assignment.
+    pub(crate) scale: Option<(RequestId, WriteId)>,
 }
 
 /// The state that earlier runs of the daemon left on disk.

@@ -142,7 +142,7 @@ impl Node {
 
         unused.retain(|spec| {
             cluster.is_loaded(spec)
-                && self.requested_scale(*spec).is_none_or(|(scale, _)| scale == 0)
+                && self.requested_scale(*spec).is_none_or(|scale| scale.count == 0)
         });
         if unused.iter().any(|spec| self.instance_count(*spec) > 0) {
             return;

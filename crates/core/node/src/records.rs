@@ -14,15 +14,14 @@ use conduct_scheduler::{
 };
 use conduct_state::{
     Applied, Change as Changed, Delta, Digest, Draft, NodeRecordKind, Rank, Record, RecordKey,
-    Scale, SpecRecordKind, StateError, WriteId, WriterId, Written,
+    StateError, WriteId, WriterId, Written,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::{
-    ArchivePage, Change, Claim, DesiredScale, Drain, FinishedRollout, InstancePage, ListedInstance,
-    LoadedSpec, NodeReport, Object, PAGES, REQUEST_KINDS, Recovery, Revocation, SCALE_MAX, Secret,
-    digests, scale_key,
+    ArchivePage, Change, Claim, Drain, FinishedRollout, InstancePage, ListedInstance, LoadedSpec,
+    NodeReport, Object, PAGES, REQUEST_KINDS, Recovery, Revocation, Secret, digests,
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
@@ -34,7 +33,8 @@ use crate::messages::{
 use crate::node::{Node, OwnRecords, ReportState};
 use crate::persistence::{AfterWrite, Entry};
 use crate::quorum_reads::Reader;
-use crate::shared::{Shared, mix};
+use crate::scales::loads_of;
+use crate::shared::Shared;
 use crate::sync::DELTA_BYTES_MAX;
 
 /// How long the states before an instance's launch stay unreplicated. Most are superseded by then.
@@ -74,14 +74,8 @@ impl Node {
             self.sync.mark_changed(self.shared.now.time);
         }
 
-        let is_soft_state = |change: &Changed| {
-            matches!(
-                change.key,
-                RecordKey::Node(..)
-                    | RecordKey::Assignment(_)
-                    | RecordKey::Spec(_, SpecRecordKind::Scale)
-            )
-        };
+        let is_soft_state =
+            |change: &Changed| matches!(change.key, RecordKey::Node(..) | RecordKey::Assignment(_));
         if !self.shared.scheduler.is_voter() && applied.changes.iter().all(is_soft_state) {
             self.shared.persistence.write_soft_state(self.shared.now.time, applied.writes);
         } else {
@@ -90,14 +84,11 @@ impl Node {
         self.needs_new_writer |= applied.is_writer_pruned;
 
         for changed in applied.changes {
-            if let RecordKey::Spec(spec, SpecRecordKind::Scale) = changed.key {
-                self.withdraw_stale_attempt(spec);
-            }
             self.handle_record_change(changed);
         }
         for lost in applied.lost {
-            if !self.is_reinstated(&lost.record) && !self.reissue_request(&lost) {
-                self.handle_request_superseded(&lost);
+            if !self.shared.state.is_in_effect(&lost.record) && !self.reissue_request(&lost) {
+                self.withdraw_request(&lost);
             }
         }
     }
@@ -246,11 +237,6 @@ impl Node {
         // An owner must step down before it acts on a record that it does not understand.
         self.update_scheduler_unsupported();
         self.propagate_change(change, before.is_some());
-        if let Some(record) = after
-            && !self.shared.cluster.unreadable.contains(&key)
-        {
-            self.report_superseded_scales(&record);
-        }
         self.shared.crashes.end_record();
     }
 
@@ -298,12 +284,6 @@ impl Node {
         match change {
             Change::Spec { spec, before } => {
                 self.handle_spec_change(spec, existed, before.as_deref());
-            }
-            Change::Scale(spec) => {
-                if let Some(descriptor) = self.shared.cluster.descriptor(&spec) {
-                    let project = descriptor.project.name.clone();
-                    self.update_scheduler_desired_state(&project);
-                }
             }
             Change::Report(node) => _ = self.changed_reports.insert(node),
             Change::Instances { node, page, before } => {
@@ -408,6 +388,7 @@ impl Node {
         ];
         for project in projects.into_iter().flatten() {
             self.update_scheduler_desired_state(&project);
+            self.forget_unloaded_scales(&project);
             self.apply_assignment(&project);
         }
 
@@ -445,7 +426,7 @@ impl Node {
         request: ConfirmRequest,
     ) -> Option<ConfirmResult> {
         let ConfirmRequest { id, write, delta, subject } = request;
-        if let ConfirmCondition::Assignment(project, epoch) = &subject
+        if let ConfirmCondition::Assignment(project, epoch, _) = &subject
             && !self.shared.scheduler.may_confirm(project, *epoch)
         {
             let highest = self.shared.scheduler.highest_epoch(project);
@@ -462,7 +443,11 @@ impl Node {
             }
         }
 
-        if !self.shared.state.covers(write) {
+        let loads = match &subject {
+            ConfirmCondition::Assignment(_, _, loads) => loads.as_slice(),
+            _ => &[],
+        };
+        if !loads.iter().chain([&write]).all(|needed| self.shared.state.covers(*needed)) {
             return Some(ConfirmResult::Behind(self.shared.state.digest()));
         }
         if let Some(clock) = self.check_timestamp_skew(write) {
@@ -470,7 +455,7 @@ impl Node {
         }
 
         let archives = match subject {
-            ConfirmCondition::Request(loads) if self.is_superseded(write, loads.as_ref()) => {
+            ConfirmCondition::Request if self.is_superseded(write) => {
                 return Some(ConfirmResult::Superseded);
             }
             ConfirmCondition::Archives(archives) => {
@@ -478,25 +463,16 @@ impl Node {
             }
             ConfirmCondition::Nothing
             | ConfirmCondition::Assignment(..)
-            | ConfirmCondition::Request(_) => true,
+            | ConfirmCondition::Request => true,
         };
         Some(ConfirmResult::Stored { archives })
     }
 
-    /// Returns whether a write was overridden by a concurrent request.
-    ///
-    /// If the write's record no longer exists, a later request has usually replaced it, which is
-    /// not a conflict. But if the spec was unloaded in the meantime, this returns true, because
-    /// even reloading the spec would not restore the write.
-    fn is_superseded(&self, write: WriteId, loads: Option<&(SpecId, Vec<WriteId>)>) -> bool {
-        match (self.shared.state.record(write), loads) {
-            (Some(request), _) => !self.shared.state.is_in_effect(request),
-            (None, Some((spec, loads))) => {
-                let mut known = self.shared.state.loads(*spec).iter();
-                !known.any(|load| loads.contains(&load.id()))
-            }
-            (None, None) => false,
-        }
+    /// Returns whether a write was overridden by a concurrent request. If its record no longer
+    /// exists, a later request has replaced it, which is not a conflict.
+    fn is_superseded(&self, write: WriteId) -> bool {
+        let state = &self.shared.state;
+        state.record(write).is_some_and(|request| !state.is_in_effect(request))
     }
 
     /// Checks whether a write's timestamp is too far ahead of this node's clock. If so, returns
@@ -504,7 +480,7 @@ impl Node {
     fn check_timestamp_skew(&self, write: WriteId) -> Option<WallTime> {
         let record = self.shared.state.record(write)?;
         // Loads have timestamps too, but no decision depends on them.
-        if matches!(record.key(), RecordKey::Spec(_, SpecRecordKind::Load)) {
+        if matches!(record.key(), RecordKey::Spec(_)) {
             return None;
         }
         let stamp = record.stamp()?;
@@ -613,56 +589,28 @@ impl Node {
 
     pub(crate) fn update_scheduler_desired_state(&mut self, project: &ProjectName) {
         if self.shared.scheduler.is_voter() {
-            let desired = self.recorded_state(project);
+            let desired = self.desired_state(project);
             self.shared
                 .step_scheduler(SchedulerInput::Desired { project: project.clone(), desired });
         }
     }
 
-    /// Returns the desired state of each loaded spec in a project, including the instance counts
-    /// set by deployments.
+    /// Returns a project's loaded specs. [`Assignment::apply_scales`] adds their counts.
     pub(crate) fn desired_state(&self, project: &ProjectName) -> DesiredState {
-        let recorded = self.recorded_state(project);
-        match self.shared.cluster.assignments.get(project) {
-            Some(assignment) => assignment.with_planned_scales(recorded),
-            None => recorded,
-        }
-    }
-
-    /// Returns the instance count that a deployment set for a spec, and a number that identifies
-    /// the scale request. Returns `None` if that count is no longer in effect.
-    pub(crate) fn planned_scale(&self, spec: SpecId) -> Option<(u32, u64)> {
-        let assignment = self
-            .shared
-            .cluster
-            .assignment_of(&spec)
-            .filter(|assignment| assignment.deployment.is_some())?;
-        assignment.planned_scale(spec, request_number(self.shared.state.scale(spec).as_ref()))
-    }
-
-    /// Returns the instance count that a client or a deployment most recently set for a spec, and a
-    /// number that identifies the scale request.
-    pub(crate) fn requested_scale(&self, spec: SpecId) -> Option<(u32, u64)> {
-        self.planned_scale(spec).or_else(|| {
-            let scale = self.shared.state.scale(spec)?;
-            Some((scale.desired.min(SCALE_MAX), request_number(Some(&scale))))
-        })
-    }
-
-    pub(crate) fn recorded_state(&self, project: &ProjectName) -> DesiredState {
         let specs = self.shared.cluster.projects.get(project).into_iter().flatten();
         let desired = specs.filter_map(|spec| {
             let known = self.shared.cluster.specs.get(spec)?;
-            let scale = self.shared.state.scale(*spec);
             let secrets = known.loaded.descriptor.secrets.iter();
             let objects = &self.shared.cluster.objects;
             let secrets = secrets
                 .map(|secret| (secret.id.name.clone(), objects.secret_version(&secret.id, None)));
             let desired = DesiredSpec {
                 requirements: Arc::clone(&known.requirements),
-                scale: scale.as_ref().map_or(0, |scale| scale.desired.min(SCALE_MAX)),
-                affinity: self.affinity(spec),
-                request: request_number(scale.as_ref()),
+                loads: loads_of(&self.shared.state, *spec),
+                requested: 0,
+                scale: 0,
+                affinity: None,
+                is_surging: false,
                 secrets: secrets.collect(),
                 depends_on: known.loaded.descriptor.depends_on.as_slice().into(),
                 starts_after: known.loaded.descriptor.starts_after.as_slice().into(),
@@ -670,11 +618,6 @@ impl Node {
             Some((*spec, desired))
         });
         desired.collect()
-    }
-
-    /// Returns the spec that `spec` must be colocated with, if any.
-    pub(crate) fn affinity(&self, spec: &SpecId) -> Option<SpecId> {
-        self.shared.read::<DesiredScale>(&scale_key(*spec))?.affinity
     }
 
     /// Passes changed node status reports to the scheduler. If the current input changed a node's
@@ -744,7 +687,7 @@ impl Node {
         let skipped: SortedSet<_> = cluster
             .unreadable_specs()
             .filter(|spec| {
-                let record = state.get(&RecordKey::Spec(*spec, SpecRecordKind::Load));
+                let record = state.get(&RecordKey::Spec(*spec));
                 record.is_some_and(|record| crashes.find_poison(record.payload()).is_some())
             })
             .collect();
@@ -1076,15 +1019,6 @@ impl Node {
             }
         }
     }
-}
-
-/// Returns a number that identifies a spec's latest scale request. It is a hash that changes with
-/// every request and is the same on all nodes.
-fn request_number(scale: Option<&Scale>) -> u64 {
-    let Some(scale) = scale else { return 0 };
-    let stamp = scale.record.as_ref().and_then(|record| record.stamp());
-    let stamp = stamp.map_or(0, |stamp| stamp.hlc.as_u64());
-    mix(&[stamp, scale.offsets as u64])
 }
 
 /// Returns the sort key that orders a project's assignments from oldest to newest: by epoch, then

@@ -9,9 +9,9 @@
 //! its recent changes as soon as it learns of the new voter set, and then publishes the unlisted
 //! ones as [`LateChanges`].
 
-use conduct_model::{RequestId, SortedMap, SpecId, WallTime};
-use conduct_scheduler::SchedulerInput;
-use conduct_state::{Record, RecordKey, SpecRecordKind, WriteId};
+use conduct_model::{RequestId, SortedMap, SortedSet, SpecId, WallTime};
+use conduct_scheduler::{SchedulerInput, spec_hash};
+use conduct_state::{Record, RecordKey, WriteId};
 
 use crate::cluster::{
     Claim, LateChange, LateChanges, LateOutcome, Object, ObjectRecord, PendingClaim, Recovery,
@@ -19,6 +19,7 @@ use crate::cluster::{
 use crate::event::EventKind;
 use crate::node::Node;
 use crate::persistence::{Entry, KnownChange, PendingRecovery};
+use crate::requests::ScaleRequest;
 use crate::subnets::{PendingSubnet, SubnetGrant};
 
 /// Object kinds that nodes write automatically rather than at a client's request.
@@ -99,20 +100,31 @@ impl Node {
     fn write_late_changes(&mut self, mut changes: Vec<KnownChange>, recovery: &Recovery) {
         let known: SortedMap<_, _> =
             recovery.known.iter().map(|write| (write.writer, write.version)).collect();
-        changes.retain(|change| known.get(&change.write.writer) < Some(&change.write.version));
+        let is_new = |write: WriteId| known.get(&write.writer) < Some(&write.version);
+
+        // The recovered cluster's owners replace all assignments, except those of unknown projects.
+        let state = &self.shared.state;
+        let assignments = self.shared.cluster.assignments.values();
+        let applied = assignments.flat_map(|assignment| &assignment.applied_scales);
+        let applied: SortedSet<_> = applied.map(|scale| scale.request).collect();
+        changes.retain(|change| match change.scale {
+            Some((request, load)) if applied.contains(&request) => is_new(load),
+            _ => is_new(change.write),
+        });
         if changes.is_empty() {
             return;
         }
 
-        let state = &self.shared.state;
-        let late = |KnownChange { write, at, what }| {
+        let late = |KnownChange { write, at, what, scale }| {
             let is_overridden = |record: &Record| match record.key() {
-                RecordKey::Spec(_, SpecRecordKind::Load) => false,
-                RecordKey::Spec(..) => !state.is_in_effect(record),
+                RecordKey::Spec(_) | RecordKey::Assignment(_) => false,
                 key => state.get(key).is_some_and(|winner| winner.id() != write),
             };
             let outcome = match state.record(write) {
                 _ if !state.covers(write) => LateOutcome::Dropped,
+                _ if scale.is_some_and(|(request, _)| !applied.contains(&request)) => {
+                    LateOutcome::Overridden
+                }
                 Some(record) if is_overridden(record) => LateOutcome::Overridden,
                 _ => LateOutcome::Merged,
             };
@@ -154,26 +166,44 @@ impl Node {
 
         let changes = changes.into_iter().map(|(write, (at, mut what))| {
             what.truncate(what.floor_char_boundary(DESCRIPTION_BYTES_MAX));
-            KnownChange { write, at, what }
+            KnownChange { write, at, what, scale: None }
         });
-        let mut changes: Vec<KnownChange> = changes.collect();
+        let mut changes: Vec<KnownChange> = changes.chain(self.latest_scales()).collect();
         changes.sort_by_key(|change| (change.at, change.write));
         changes.split_off(changes.len().saturating_sub(CHANGES_MAX))
+    }
+
+    fn latest_scales(&self) -> Vec<KnownChange> {
+        let cluster = &self.shared.cluster;
+        let mut changes = Vec::new();
+        for (project, assignment) in &cluster.assignments {
+            let Some(record) = self.shared.state.get(&RecordKey::Assignment(project.clone()))
+            else {
+                continue;
+            };
+            changes.extend(assignment.applied_scales.iter().filter_map(|applied| {
+                let mut specs = cluster.projects.get(project)?.iter();
+                let spec = *specs.find(|spec| spec_hash(**spec) == applied.spec)?;
+                let request = ScaleRequest { spec, change: applied.change, affinity: None };
+                Some(KnownChange {
+                    write: record.id(),
+                    at: applied.at,
+                    what: self.prefix_with_spec(Some(spec), &request.describe()),
+                    scale: Some((
+                        applied.request,
+                        self.shared.state.get(&RecordKey::Spec(spec))?.id(),
+                    )),
+                })
+            }));
+        }
+        changes
     }
 
     /// Returns the time and description of the client request that created a record, or `None` for
     /// records that nodes write automatically.
     fn describe_record(&self, record: &Record) -> Option<(WallTime, String)> {
         let description = match record.key() {
-            RecordKey::Spec(spec, SpecRecordKind::Load) => {
-                self.prefix_with_spec(Some(*spec), "load")
-            }
-            RecordKey::Spec(spec, SpecRecordKind::Scale) => {
-                self.prefix_with_spec(Some(*spec), &format!("scale to {}", record.amount()))
-            }
-            RecordKey::Spec(spec, _) => {
-                self.prefix_with_spec(Some(*spec), &format!("scale by {:+}", record.amount()))
-            }
+            RecordKey::Spec(spec) => self.prefix_with_spec(Some(*spec), "load"),
             RecordKey::Object(kind, name) if !INTERNAL_KINDS.contains(&&**kind) => {
                 let is_set = self.shared.payload::<ObjectRecord>(record)?.value.is_some();
                 format!("{} {kind} {name}", if is_set { "set" } else { "delete" })

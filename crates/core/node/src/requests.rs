@@ -1,10 +1,41 @@
 //! The requests with which clients change a project, and the reasons for rejecting them.
 
 use conduct_model::{RequestId, SecretName, SortedMap, SortedSet, SpecId, TimeSpan, WallTime};
-use conduct_scheduler::{ProjectService, Release};
+use conduct_scheduler::{ProjectService, Release, ScaleChange};
 use serde::{Deserialize, Serialize};
 
-/// A client's request to change a project.
+/// A request that only a project's owner can apply.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum OwnerRequest {
+    Release(Box<Edit>),
+    Scale(ScaleRequest),
+}
+
+/// A request to set one spec's count directly, which leaves no release in the history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ScaleRequest {
+    pub spec: SpecId,
+    pub change: ScaleChange,
+    /// A relative change ignores this, and keeps the current affinity.
+    pub affinity: Option<SpecId>,
+}
+
+impl ScaleRequest {
+    pub(crate) fn describe(&self) -> String {
+        match self.change {
+            ScaleChange::To(scale) => {
+                let instances = if scale == 1 { "instance" } else { "instances" };
+                let beside = self.affinity.map(|other| format!(" beside {}", other.short()));
+                format!("run {scale} {instances}{}", beside.unwrap_or_default())
+            }
+            ScaleChange::By(by) => {
+                format!("run {} {}", by.unsigned_abs(), if by < 0 { "fewer" } else { "more" })
+            }
+        }
+    }
+}
+
+/// A client's request to create a release of a project.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Edit {
     pub change: ProjectChange,

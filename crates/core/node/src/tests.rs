@@ -11,8 +11,7 @@ use conduct_model::{
 };
 use conduct_state::codec::{PACKET_FORMAT, append_message, finish_packet, new_packet};
 use conduct_state::{
-    ClockReading, Draft, NodeRecordKind, Rank, RecordKey, SpecRecordKind, State, WriteId, WriterId,
-    Written,
+    ClockReading, Draft, NodeRecordKind, Rank, RecordKey, State, WriteId, WriterId, Written,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -239,25 +238,12 @@ fn an_unreadable_record_is_kept_and_reported() {
     let mut newer_state = State::new(key(2), WriterId::from_u64(99));
     let clock = ClockReading::Own(Driver::now(0).wall);
     let web = SpecId::plain(Digest::of(b"web"));
-    let loaded = LoadedSpec {
-        by: key(2),
-        request: RequestId::from_u128(5),
-        at: WallTime::default(),
-        archive_bytes: 100,
-        configuration_bytes: 0,
-        feature_level: 0,
-        descriptor: descriptor("web"),
-    };
-    let _ = newer_state.load(clock, web, loaded).expect("the state is not full");
 
-    // An affinity with an invalid encoding.
-    let scaled = newer_state.set_scale(clock, web, 3, [0xff_u8; 20]);
-    driver.receive(key(2), gossip(&mut newer_state, &scaled.expect("the spec is loaded")));
+    let loaded = newer_state.load(clock, web, [0xff_u8; 20]).expect("the state is not full");
+    driver.receive(key(2), gossip(&mut newer_state, &loaded));
 
     assert!(driver.events.contains(&"unreadable"), "{:?}", driver.events);
-    let scale = RecordKey::Spec(web, SpecRecordKind::Scale);
-    let record = driver.node.state().get(&scale);
-    assert_eq!(record.expect("the record is kept").amount(), 3);
+    assert!(driver.node.state().get(&RecordKey::Spec(web)).is_some(), "the record is kept");
 }
 
 #[test]

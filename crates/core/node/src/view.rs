@@ -844,12 +844,11 @@ impl Node {
             descriptor.and_then(|descriptor| cluster.assignments.get(&descriptor.project.name));
         let assigned = assignment.and_then(|assignment| assignment.specs.get(&spec));
 
-        // Until the owner has seen a new request, the assignment still holds the previous request's
-        // results.
-        let recorded = self.requested_scale(spec);
-        let (scale, request) = recorded.unwrap_or_default();
-        let current = assigned.filter(|assigned| assigned.request == request);
-        let scale = assignment.map_or(scale, |assignment| assignment.scale(spec, scale, request));
+        let requested = self.requested_scale(spec);
+        // The results of a spec that was unloaded remain until the owner has noticed.
+        let current = assigned.filter(|assigned| assigned.scale == requested);
+        let count = requested.map_or(0, |scale| scale.count);
+        let scale = assignment.map_or(0, |assignment| assignment.replica_count(spec, count));
         let last_failure = current.and_then(|assigned| assigned.last_failure.clone());
         let results = current.into_iter().flat_map(|assigned| assigned.slots.values());
         let completed =
@@ -889,8 +888,8 @@ impl Node {
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
             instances: SortedMap::new(),
             stranded: SortedMap::new(),
-            desired: (recorded.is_some() || scale > 0)
-                .then(|| DesiredView { scale, affinity: self.affinity(&spec) }),
+            desired: (requested.is_some() || scale > 0)
+                .then(|| DesiredView { scale, affinity: requested.and_then(|own| own.affinity) }),
             autoscaled: current.and_then(|assigned| assigned.autoscaled),
             restarts: assigned.map_or(0, |assigned| assigned.restarts),
             error,
@@ -954,9 +953,7 @@ impl Node {
         let assignment = assignment.map_or_else(|| Arc::new(empty), Arc::clone);
 
         let mut desired = self.desired_state(&descriptor.project.name);
-        for (id, entry) in &mut desired {
-            entry.scale = assignment.scale(*id, entry.scale, entry.request);
-        }
+        assignment.apply_scales(&mut desired);
 
         // The new spec of a rollout has no scale of its own yet.
         let rollout = assignment.active_rollouts().find(|rollout| rollout.new == spec);
@@ -1032,7 +1029,7 @@ impl Node {
         let mut nodes = ClusterView::new(self.shared.config.role_matching);
         nodes.assignments.clone_from(&self.shared.scheduler.cluster().assignments);
         for project in self.shared.scheduler.cluster().assignments.keys() {
-            nodes.update_standby(project, Some(&self.recorded_state(project)));
+            nodes.update_standby(project, Some(&self.desired_state(project)));
         }
         for member in self.shared.membership.members() {
             nodes.set_status(now, member.key, self.node_status(member.status()));

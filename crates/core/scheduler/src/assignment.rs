@@ -67,13 +67,16 @@ pub struct ComponentKinds(u8);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DesiredSpec {
     pub requirements: Arc<Requirements>,
-    /// Desired number of instances, including all relative scale changes.
+    /// The records that keep the spec loaded, oldest first.
+    pub loads: Vec<LoadId>,
+    /// The count that a client or a deployment has set. See [`Assignment::apply_scales`].
+    pub requested: u32,
+    /// How many instances should run now, given autoscaling, cron runs and rollouts.
     pub scale: u32,
     /// Restricts placement to nodes that run the given spec.
     pub affinity: Option<SpecId>,
-    /// ID of the latest request to scale the spec. When it changes, the restart backoff is reset
-    /// and completed instances run again.
-    pub request: u64,
+    /// Whether a node may exceed [`Requirements::max_per_node`] by one, for a rolling restart.
+    pub is_surging: bool,
     /// The spec's secrets, each with its current version if it is set. When a version changes, the
     /// count of failed starts is reset, because the new value may fix the failure.
     pub secrets: Vec<(SecretName, Option<RequestId>)>,
@@ -81,6 +84,41 @@ pub struct DesiredSpec {
     pub depends_on: Arc<[String]>,
     /// Subset of `depends_on` that only has to be started, not ready, before this spec starts.
     pub starts_after: Arc<[String]>,
+}
+
+/// Identifies one load of a spec.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LoadId {
+    pub writer: u64,
+    pub version: u64,
+}
+
+/// The replica count that a client or a deployment has set for a spec.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Scale {
+    pub count: u32,
+    pub affinity: Option<SpecId>,
+    /// The count applies only while this load exists, so a spec that is unloaded and loaded again
+    /// starts without instances.
+    pub load: LoadId,
+    /// Orders the changes to the project's counts.
+    pub revision: u64,
+}
+
+/// A client's scale request that the owner has applied, kept to recognize retries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AppliedScale {
+    pub request: RequestId,
+    pub at: WallTime,
+    /// The [`spec_hash`] of the spec.
+    pub spec: u64,
+    pub change: ScaleChange,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ScaleChange {
+    To(u32),
+    By(i32),
 }
 
 /// The desired state of one project: an entry for each of its loaded specs.
@@ -134,6 +172,8 @@ pub struct Assignment {
     pub deployment: Option<Deployment>,
     /// The replicas that have no instance, keyed by service name and sorted by number.
     pub idle_replicas: SortedMap<String, Vec<IdleReplica>>,
+    /// Recent scale requests, oldest first.
+    pub applied_scales: Vec<AppliedScale>,
 }
 
 /// What a replica's last instance has left behind.
@@ -159,8 +199,7 @@ pub struct Recreate {
     pub renews_volumes: bool,
 }
 
-/// Progress of a project's current or most recent deployment, and the replica counts set by
-/// deployments.
+/// Progress of a project's current or most recent deployment.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Deployment {
     pub release: ReleaseId,
@@ -178,7 +217,7 @@ pub struct Deployment {
     pub has_served: bool,
     /// Grace periods that replace those of the named services while the deployment is applied.
     pub stop_timeouts: SortedMap<String, TimeSpan>,
-    /// Counter from which the IDs of scale changes and rollouts are derived.
+    /// Counter from which the IDs of rollouts are derived.
     pub changes: u64,
     /// The releases that are being monitored, or will be once they are deployed.
     pub watches: SortedMap<ReleaseId, Watch>,
@@ -274,18 +313,9 @@ pub enum ServiceFailure {
     VolumeUsedByJob(VolumeName),
 }
 
-/// Target scale and deployment progress of one spec.
+/// Deployment progress of one spec.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlannedSpec {
-    /// Replica count set by the deployment. It overrides the user's last setting until a user
-    /// scales the spec again.
-    pub scale: u32,
-    /// ID of the client scale request that the deployment's replica count overrides
-    /// ([`DesiredSpec::request`]). Any later scale request takes precedence over the deployment.
-    pub based_on: u64,
-    /// Identifies the deployment's change to the replica count, as if it were a scale request. Used
-    /// instead of [`DesiredSpec::request`] until a client scales the service.
-    pub request: u64,
     /// Scale at the start of the deployment, restored on rollback.
     pub previous_scale: u32,
     /// Fingerprint of the secret versions ([`DesiredSpec::secrets`]) that the running instances
@@ -402,10 +432,9 @@ pub struct Rollout {
     pub since: u64,
     /// Sequence number of the last rollout command that was applied.
     pub commands: u32,
-    /// IDs of the latest scale requests ([`DesiredSpec::request`]) for the old and the new
-    /// spec when the rollout started. If either ID changes, the service was scaled during the
-    /// rollout.
-    pub requests: [u64; 2],
+    /// The [`Scale::revision`] of the old and the new spec when the rollout started. If either
+    /// changes, the service was scaled during the rollout.
+    pub revisions: [Option<u64>; 2],
     /// IDs of recently finished rollouts, which must not run again. After a scheduler failover, the
     /// new owner node may see their requests before their results, and would otherwise treat them
     /// as pending.
@@ -630,9 +659,7 @@ pub enum VolumeDecision {
 pub struct SpecAssignment {
     /// Slots, keyed by slot number.
     pub slots: SortedMap<u32, Slot>,
-    /// ID of the last seen scale request ([`DesiredSpec::request`]). A new ID resets the failure
-    /// counters.
-    pub request: u64,
+    pub scale: Option<Scale>,
     /// Number of failed starts since the last successful one.
     pub failed_starts: u32,
     /// Nodes on which recent starts failed, oldest first.
@@ -1027,6 +1054,15 @@ impl DeploymentFailure {
 }
 
 impl DesiredSpec {
+    pub(crate) fn is_started_service(&self) -> bool {
+        self.requested > 0 && self.requirements.service().is_some()
+    }
+
+    /// Returns how many instances one node may run.
+    pub(crate) fn max_per_node(&self) -> u32 {
+        self.requirements.max_per_node.saturating_add(self.is_surging.into())
+    }
+
     /// Hashes the versions of the spec's secrets. Versions in `staged` replace the current ones.
     pub(crate) fn secrets_fingerprint(
         &self,
@@ -1040,14 +1076,9 @@ impl DesiredSpec {
 }
 
 impl PlannedSpec {
-    /// Creates a spec's deployment state, keeping its current replica count. `recorded` is the ID
-    /// of the latest client request to scale the spec ([`DesiredSpec::request`]).
-    pub(crate) fn new(desired: &DesiredSpec, recorded: u64) -> PlannedSpec {
+    pub(crate) fn new(desired: &DesiredSpec) -> PlannedSpec {
         PlannedSpec {
-            scale: desired.scale,
-            based_on: recorded,
-            request: desired.request,
-            previous_scale: desired.scale,
+            previous_scale: desired.requested,
             secrets: desired.secrets_fingerprint(None),
             secrets_release: None,
             is_restarted: false,
@@ -1066,16 +1097,12 @@ impl PlannedSpec {
         }
         self.previous_scale = 0;
     }
+}
 
-    /// Returns whether the deployment's replica count still applies. It applies until a client
-    /// scales the service again.
-    ///
-    /// `recorded` identifies the latest scale request that this node knows, or is 0 if it knows
-    /// none. The count still applies in that case, since the request from before the deployment may
-    /// simply not have been replicated here yet.
-    pub(crate) const fn overrides_record(&self, recorded: u64) -> bool {
-        recorded == self.based_on || recorded == 0
-    }
+impl AppliedScale {
+    pub(crate) const COUNT_MAX: usize = 256;
+    /// How long a request is kept at least, unless there are too many.
+    pub(crate) const RETRY_WINDOW: TimeSpan = TimeSpan::secs(600);
 }
 
 impl Rollout {
@@ -1352,6 +1379,7 @@ impl SpecAssignment {
     /// assignment.
     pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
+            && self.scale.is_none()
             && self.missing == 0
             && self.restarts == 0
             && self.autoscaled.is_none()
@@ -1378,6 +1406,7 @@ impl Assignment {
             unconfirmed: Vec::new(),
             deployment: None,
             idle_replicas: SortedMap::new(),
+            applied_scales: Vec::new(),
         }
     }
 
@@ -1390,22 +1419,20 @@ impl Assignment {
         deployment.stop_timeouts.get(requirements.service()?).copied()
     }
 
-    /// Returns the replica count and request ID ([`DesiredSpec::request`]) that a deployment set
-    /// for `spec`. `recorded` is the ID of the latest scale request from a client. Returns `None`
-    /// if that request came after the deployment, because the client's count then applies.
-    pub fn planned_scale(&self, spec: SpecId, recorded: u64) -> Option<(u32, u64)> {
-        let planned = self.deployment.as_ref()?.specs.get(&spec)?;
-        planned.overrides_record(recorded).then_some((planned.scale, planned.request))
+    /// Returns the count that was set for a spec, given the records that keep it loaded.
+    pub fn requested(&self, spec: SpecId, loads: &[LoadId]) -> Option<Scale> {
+        self.specs.get(&spec)?.scale.filter(|scale| loads.contains(&scale.load))
     }
 
-    /// Overlays the scales set by deployments on the recorded desired state.
-    pub fn with_planned_scales(&self, mut recorded: DesiredState) -> DesiredState {
-        for (spec, desired) in &mut recorded {
-            (desired.scale, desired.request) = self
-                .planned_scale(*spec, desired.request)
-                .unwrap_or((desired.scale, desired.request));
+    /// Fills in the counts and affinities of a project's loaded specs, without regard to rollouts.
+    pub fn apply_scales(&self, desired: &mut DesiredState) {
+        for (spec, desired) in desired {
+            let scale = self.requested(*spec, &desired.loads);
+            desired.requested = scale.map_or(0, |scale| scale.count);
+            desired.affinity = scale.and_then(|scale| scale.affinity);
+            desired.scale = self.replica_count(*spec, desired.requested);
+            desired.is_surging = false;
         }
-        recorded
     }
 
     pub fn is_applying(&self) -> bool {
@@ -1414,20 +1441,26 @@ impl Assignment {
             .is_some_and(|deployment| !matches!(deployment.stage, DeploymentStage::Ended(_)))
     }
 
-    /// Returns how many instances of a spec should run, taking into account autoscaling and the
-    /// active runs of scheduled jobs. `scale` and `request` come from [`DesiredSpec`].
-    pub fn scale(&self, spec: SpecId, scale: u32, request: u64) -> u32 {
+    /// Returns how many instances of a spec should run outside a rollout. The autoscaler's count, or
+    /// for a global service the number of nodes, replaces `requested` unless the spec is stopped.
+    /// Each active run of a cron job adds an instance.
+    pub fn replica_count(&self, spec: SpecId, requested: u32) -> u32 {
         let runs = self.active_runs().filter(|run| run.job == spec).count() as u32;
-        let replicas = match self.autoscaled(spec, request) {
-            Some(decision) if scale > 0 => decision.scale,
-            _ => scale,
+        let replicas = match self.autoscaled(spec) {
+            Some(decision) if requested > 0 => decision.scale,
+            _ => requested,
         };
         replicas.saturating_add(runs)
     }
 
-    /// Returns the autoscaler's latest decision since the given scale request.
-    pub fn autoscaled(&self, spec: SpecId, request: u64) -> Option<AutoscaleDecision> {
-        self.specs.get(&spec).filter(|entry| entry.request == request)?.autoscaled
+    pub(crate) fn autoscaled(&self, spec: SpecId) -> Option<AutoscaleDecision> {
+        self.specs.get(&spec)?.autoscaled
+    }
+
+    /// Returns whether the record has space for a count of `spec`, and for one instance.
+    pub fn has_space_for(&self, spec: SpecId) -> bool {
+        self.specs.contains_key(&spec)
+            || self.size_in_slots() + SpecAssignment::OVERHEAD_SLOTS < Assignment::SLOTS_MAX
     }
 
     /// See [`PlannedSpec::secrets_release`].
@@ -1475,7 +1508,7 @@ impl Assignment {
     }
 
     /// Returns whether this assignment is still in use, in which case the project needs a node to
-    /// schedule it. It is in use while it tracks any instances, errors, volumes, deployment state,
+    /// schedule it. It is in use while it tracks any counts, instances, volumes, deployment state,
     /// or an unfinished rollout or job.
     pub fn is_in_use(&self) -> bool {
         self.active_rollouts().next().is_some()
@@ -1484,7 +1517,10 @@ impl Assignment {
             || !self.stranded.is_empty()
             || !self.unconfirmed.is_empty()
             || self.active_runs().next().is_some()
-            || self.specs.values().any(|spec| !spec.slots.is_empty() || spec.has_error())
+            || self
+                .specs
+                .values()
+                .any(|spec| !spec.slots.is_empty() || spec.scale.is_some() || spec.has_error())
     }
 
     /// Returns the size of this record in slots. An instance takes one slot, and a job run takes
@@ -1495,7 +1531,7 @@ impl Assignment {
         specs
             .map(|spec| SpecAssignment::OVERHEAD_SLOTS + spec.slots.len())
             .chain(runs)
-            .chain([self.stranded.len()])
+            .chain([self.stranded.len(), self.applied_scales.len().div_ceil(8)])
             .chain(self.idle_replicas.values().map(|idle| idle.len().div_ceil(2)))
             .chain(self.deployment.as_ref().map(Deployment::size_in_slots))
             .chain(
@@ -1652,7 +1688,7 @@ pub(crate) fn node_hash(node: &NodeKey) -> u64 {
     digest_prefix(node.digest())
 }
 
-pub(crate) fn spec_hash(spec: SpecId) -> u64 {
+pub fn spec_hash(spec: SpecId) -> u64 {
     digest_prefix(&spec.archive) ^ mix(spec.configuration.as_ref().map_or(0, digest_prefix))
 }
 

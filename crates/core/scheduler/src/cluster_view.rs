@@ -608,6 +608,16 @@ pub enum NodeStatus {
     },
 }
 
+/// Whether an instance serves requests, as far as the owner can tell. Ordered from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum InstanceStatus {
+    Serving,
+    /// It was last reported as ready, but its node is unresponsive and not down yet.
+    Unknown,
+    /// It has not become ready, is stopping or has exited, or its node is down.
+    NotServing,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) key: NodeKey,
@@ -739,16 +749,20 @@ impl ClusterView {
     }
 
     pub(crate) fn is_ready(&self, assigned: &AssignedInstance) -> bool {
-        self.is_reachable(&assigned.node) && self.may_be_serving(assigned)
+        self.instance_status(assigned) == InstanceStatus::Serving
     }
 
-    /// Returns whether the instance was last reported as ready, on a node that is not down. Unlike
-    /// [`Self::is_ready`], this includes unresponsive nodes.
-    pub(crate) fn may_be_serving(&self, assigned: &AssignedInstance) -> bool {
+    pub(crate) fn instance_status(&self, assigned: &AssignedInstance) -> InstanceStatus {
         let reported = self.instance(&assigned.node, assigned.instance);
-        assigned.phase == Phase::Running
-            && !self.is_gone(&assigned.node)
-            && reported.is_some_and(|instance| instance.state == InstanceState::Ready)
+        let was_ready = assigned.phase == Phase::Running
+            && reported.is_some_and(|instance| instance.state == InstanceState::Ready);
+        if !was_ready || self.is_gone(&assigned.node) {
+            InstanceStatus::NotServing
+        } else if self.is_reachable(&assigned.node) {
+            InstanceStatus::Serving
+        } else {
+            InstanceStatus::Unknown
+        }
     }
 
     /// Returns the time until which updates must wait, because a running instance is on a node that
@@ -979,11 +993,7 @@ impl ClusterView {
     ///
     /// The primary's node is included. Otherwise other instances from a failed node could take the
     /// capacity while the replica is being promoted.
-    pub fn update_standby(
-        &mut self,
-        project: &ProjectName,
-        recorded: Option<&DesiredState>,
-    ) -> bool {
+    pub fn update_standby(&mut self, project: &ProjectName, loaded: Option<&DesiredState>) -> bool {
         let mut before = Vec::new();
         self.standby.retain(|node, claims| {
             let own = claims.extract_if(.., |claim| claim.requirements.project.name == *project);
@@ -992,9 +1002,10 @@ impl ClusterView {
         });
 
         let mut after = Vec::new();
-        if let Some((assignment, recorded)) = self.assignments.get(project).zip(recorded) {
-            for (spec, desired) in assignment.with_planned_scales(recorded.clone()) {
-                let requirements = desired.requirements;
+        if let Some((assignment, loaded)) = self.assignments.get(project).zip(loaded) {
+            for (spec, desired) in loaded {
+                let spec = *spec;
+                let requirements = Arc::clone(&desired.requirements);
                 let nodes = requirements.volumes.local.iter().find_map(|used| {
                     let volume = assignment.volumes.get(&used.name)?;
                     Some([volume.current?.node, volume.replica.as_ref()?.copy?.node])
@@ -1002,7 +1013,8 @@ impl ClusterView {
                 let slots = assignment.specs.get(&spec).into_iter();
                 let slots = slots.flat_map(|entry| entry.slots.values());
                 let completed = slots.filter(|slot| slot.content == SlotContent::Completed).count();
-                let scale = desired.scale.min(requirements.max_per_node) as usize;
+                let count = assignment.requested(spec, &desired.loads).map_or(0, |own| own.count);
+                let scale = count.min(requirements.max_per_node) as usize;
                 let claim =
                     Standby { spec, requirements, instances: scale.saturating_sub(completed) };
                 if claim.instances > 0 && !claim.requirements.lifecycle.runs_once() {

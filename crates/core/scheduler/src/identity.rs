@@ -242,7 +242,7 @@ fn can_return_to(
         None => {
             !node.has_reported
                 || is_suitable(cluster, node, &NewInstance::first(spec, desired))
-                    && others.count() < desired.requirements.max_per_node as usize
+                    && others.count() < desired.max_per_node() as usize
         }
     }
 }

@@ -46,13 +46,13 @@ mod start_limit;
 mod volume_access;
 
 pub use assignment::{
-    AssignedInstance, Assignment, AutoscaleDecision, Cause, ComponentKinds, Deployment,
-    DeploymentFailure, DeploymentResult, DeploymentStage, DeploymentStep, DesiredSpec,
-    DesiredState, Epoch, Location, Operation, OperationKind, Phase, PlannedSpec, Progress,
+    AppliedScale, AssignedInstance, Assignment, AutoscaleDecision, Cause, ComponentKinds,
+    Deployment, DeploymentFailure, DeploymentResult, DeploymentStage, DeploymentStep, DesiredSpec,
+    DesiredState, Epoch, LoadId, Location, Operation, OperationKind, Phase, PlannedSpec, Progress,
     Recreate, ReleaseId, Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run,
-    RunState, Runs, ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StartedJob,
-    StopReason, Switchover, Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure,
-    VolumeFilter, VolumeReplica, Watch,
+    RunState, Runs, Scale, ScaleChange, ServiceFailure, SingleCopy, Slot, SlotContent, SlotId,
+    Stage, StartedJob, StopReason, Switchover, Termination, Verdict, Version, Volume,
+    VolumeDecision, VolumeFailure, VolumeFilter, VolumeReplica, Watch, spec_hash,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{

@@ -174,10 +174,13 @@ fn build_action(
 ) -> Option<Action> {
     Some(match kind {
         OrderKind::Prepare => {
-            let mut requirements = slots.desired.get(&id.spec)?.requirements.clone();
+            let desired = slots.desired.get(&id.spec)?;
+            let mut requirements = desired.requirements.clone();
             let start_timeout = gate::start_timeout(slots, id.spec);
-            if start_timeout != requirements.start_timeout {
-                Arc::make_mut(&mut requirements).start_timeout = start_timeout;
+            if start_timeout != requirements.start_timeout || desired.is_surging {
+                let adjusted = Arc::make_mut(&mut requirements);
+                adjusted.start_timeout = start_timeout;
+                adjusted.max_per_node = desired.max_per_node();
             }
             let volumes = current_epochs(cluster, &slots.assignment, &requirements);
             let replica = slots.assignment.slot(id)?.assigned()?.replica;

@@ -26,6 +26,8 @@ use crate::volume_access::{declared_copies, own_node, specs_using};
 pub struct NewInstance<'a> {
     pub slot: SlotId,
     pub requirements: &'a Requirements,
+    /// Whether a node may exceed [`Requirements::max_per_node`] by one.
+    pub is_surging: bool,
     /// Restricts placement to nodes that run the given spec.
     pub affinity: Option<SpecId>,
     /// Restricts placement to the node that hosts the instance's volumes.
@@ -48,6 +50,7 @@ impl<'a> NewInstance<'a> {
         NewInstance {
             slot: SlotId { spec, number: 0 },
             requirements: &desired.requirements,
+            is_surging: desired.is_surging,
             affinity: desired.affinity,
             volume_node: None,
             target: None,
@@ -416,6 +419,7 @@ fn place_copies(
     let new = NewInstance {
         slot: SlotId { spec, number: 0 },
         requirements: &requirements,
+        is_surging: false,
         affinity: None,
         volume_node: None,
         target: requested,
@@ -544,10 +548,10 @@ fn constraints(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Re
 }
 
 fn max_per_node(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
-    let Requirements { max_per_node, .. } = new.requirements;
-    (count_on(node, new.slot.spec) >= *max_per_node as usize).then(|| Rejection::MaxPerNode {
+    let max_per_node = new.requirements.max_per_node.saturating_add(new.is_surging.into());
+    (count_on(node, new.slot.spec) >= max_per_node as usize).then(|| Rejection::MaxPerNode {
         name: new.requirements.display_name().into(),
-        max_per_node: *max_per_node,
+        max_per_node,
     })
 }
 

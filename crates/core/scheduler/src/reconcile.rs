@@ -93,9 +93,9 @@ impl Reconciler {
         self.slots.replan = true;
     }
 
-    pub(crate) fn set_desired(&mut self, now: Time, desired: DesiredState) {
+    pub(crate) const fn slots_mut(&mut self, now: Time) -> &mut Slots {
         self.slots.now = now;
-        self.slots.set_desired(desired);
+        &mut self.slots
     }
 
     pub(crate) fn set_requests(&mut self, requests: &Requests) {

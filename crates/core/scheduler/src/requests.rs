@@ -304,14 +304,10 @@ pub enum RolloutAction {
 /// A project's rollout requests that have no result yet, each with its latest command.
 pub type RolloutRequests = SortedMap<RequestId, (RolloutRequest, Option<RolloutCommand>)>;
 
-/// The result of a finished rollout and its final replica counts. The counts are written before the
-/// result, so any node that sees the result also has the counts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RolloutEnd {
     pub id: RequestId,
     pub result: RolloutResult,
-    /// Final scale and affinity of each affected spec.
-    pub scales: Vec<(SpecId, u32, Option<SpecId>)>,
 }
 
 // Volumes.

@@ -10,7 +10,9 @@ use conduct_model::{
     NodeKey, ProjectName, SortedMap, SortedSet, SpecId, Time, TimeSpan, Voters, WallTime,
 };
 
-use crate::assignment::{Assignment, DesiredState, Epoch, ReleaseId, Version};
+use crate::assignment::{
+    AppliedScale, Assignment, DesiredState, Epoch, LoadId, ReleaseId, Version,
+};
 use crate::cluster_view::{
     ClusterView, NodeStatus, Offer, ReportedInstance, RoleMatching, Update, Updates,
 };
@@ -56,6 +58,16 @@ pub enum SchedulerInput {
     Requests { project: ProjectName, requests: Requests },
     /// The owner is about to store a release. Requires [`Scheduler::accepts_release`].
     Release { project: ProjectName, id: ReleaseId },
+    /// A client's request to set a spec's count, which the owner has checked.
+    Scale {
+        project: ProjectName,
+        spec: SpecId,
+        count: u32,
+        affinity: Option<SpecId>,
+        applied: AppliedScale,
+    },
+    /// The load that a count depends on has been removed, rather than not having arrived yet.
+    Unloaded { project: ProjectName, spec: SpecId, load: LoadId },
     /// The latest time at which a cron schedule became due. Only the node that schedules the
     /// project acts on this input.
     Due { project: ProjectName, name: String, at: WallTime, is_late: bool },
@@ -117,7 +129,7 @@ pub enum SchedulerEffect {
         version: Version,
     },
     Event(Box<DecisionEvent>),
-    /// Record a rollout's result and final replica counts. The scheduler may repeat this effect
+    /// Record a rollout's result. The scheduler may repeat this effect
     /// until it sees the result in the cluster state.
     EndRollout {
         project: ProjectName,
@@ -228,6 +240,10 @@ impl Scheduler {
         self.elections.owner(project)
     }
 
+    pub fn owned_projects(&self) -> impl Iterator<Item = &ProjectName> {
+        self.owned.keys()
+    }
+
     /// Returns whether this node owns `project`.
     pub fn owns(&self, project: &ProjectName) -> bool {
         self.owned.contains_key(project)
@@ -242,6 +258,11 @@ impl Scheduler {
     /// Returns the version of an owned project's assignment that includes all decisions so far.
     pub fn latest_version(&self, project: &ProjectName) -> Option<Version> {
         self.owned.get(project).map(Reconciler::latest_version)
+    }
+
+    /// Returns an owned project's assignment, including the changes that no quorum has stored yet.
+    pub fn assignment(&self, project: &ProjectName) -> Option<&Assignment> {
+        self.owned.get(project).map(Reconciler::assignment)
     }
 
     /// Returns whether a quorum has stored a version that this owner has proposed.
@@ -335,6 +356,15 @@ impl Scheduler {
                     owner.notify(&Notification::Release(id));
                 }
                 return;
+            }
+            SchedulerInput::Scale { project, spec, count, affinity, applied } => {
+                return self.reconcile(&project, |owner, _| {
+                    owner.slots_mut(now).apply_scale_request(spec, count, affinity, applied);
+                });
+            }
+            SchedulerInput::Unloaded { project, spec, load } => {
+                return self
+                    .reconcile(&project, |owner, _| owner.slots_mut(now).forget_load(spec, load));
             }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Skipped(specs) => return self.handle_skipped(specs),
@@ -476,7 +506,7 @@ impl Scheduler {
         }
 
         let now = self.now;
-        self.reconcile(project, |owner, _| owner.set_desired(now, desired.clone()));
+        self.reconcile(project, |owner, _| owner.slots_mut(now).set_desired(desired.clone()));
         self.index(project, desired.keys().copied());
         if desired.is_empty() {
             self.desired.remove(project)
@@ -582,12 +612,10 @@ impl Scheduler {
 
     /// Tells the election state machine whether `project` needs an owner.
     fn update_election(&mut self, project: &ProjectName) {
-        let mut desired = self.desired.get(project).into_iter().flat_map(DesiredState::values);
         let owned = self.owned.get(project).map(Reconciler::assignment);
         let requests = self.requests.get(project);
-        // Only an owner can create a release, so a project has one from its first upload.
-        let needs_owner = desired
-            .any(|spec| spec.scale > 0 || spec.requirements.service().is_some())
+        // Only an owner can set a count, so a project has one from its first upload.
+        let needs_owner = self.desired.contains_key(project)
             || requests.is_some_and(|requests| {
                 !requests.rollouts.is_empty()
                     || requests.project.has_history

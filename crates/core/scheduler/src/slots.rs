@@ -13,8 +13,9 @@ use conduct_model::{
 };
 
 use crate::assignment::{
-    AssignedInstance, Assignment, DesiredState, Epoch, IdleReplica, Phase, Slot, SlotContent,
-    SlotId, SpecAssignment, StopReason, Version, VolumeFilter, node_hash, spec_hash,
+    AppliedScale, AssignedInstance, Assignment, DesiredSpec, DesiredState, Epoch, IdleReplica,
+    LoadId, Phase, Scale, Slot, SlotContent, SlotId, SpecAssignment, StopReason, Version,
+    VolumeFilter, node_hash, spec_hash,
 };
 use crate::backoff::CrashLoops;
 use crate::cluster_view::Rejection;
@@ -23,6 +24,9 @@ use crate::explain::{Decision, DecisionEvent};
 /// How often a project's owner node resends messages. It resends an assignment until a quorum has
 /// stored it, and a command until the target node has executed it.
 pub(crate) const RESEND_INTERVAL: TimeSpan = TimeSpan::secs(1);
+
+/// How many stopped bundles of a system keep their count of 0, which ConductR's API shows.
+const STOPPED_BUNDLES_MAX: usize = 64;
 
 /// The working state of one owned project, shared by its reconciler and all controllers.
 #[derive(Debug)]
@@ -33,14 +37,7 @@ pub(crate) struct Slots {
     salt: u64,
     pub(crate) owned_since: Time,
     pub(crate) now: Time,
-    /// The desired state as users set it, before deployments or controllers override any replica
-    /// counts.
-    pub(crate) recorded: DesiredState,
-    /// The desired state that users requested. This is `recorded` with the replica counts from
-    /// deployments applied on top.
-    pub(crate) requested: DesiredState,
-    /// The effective desired state. Same as `requested`, except where a controller such as the
-    /// autoscaler has overridden the replica count.
+    /// The loaded specs, with the counts that follow from the assignment.
     pub(crate) desired: DesiredState,
     /// The project's specs that are missing from the desired state only because their records crash
     /// this node. Their running instances are left alone, and releases wait.
@@ -154,8 +151,6 @@ impl Slots {
             salt: mix(generation) ^ now.as_millis(),
             owned_since: now,
             now,
-            recorded: DesiredState::new(),
-            requested: DesiredState::new(),
             desired: DesiredState::new(),
             skipped: SortedSet::new(),
             next_version: Version { epoch, sequence: 1 },
@@ -186,47 +181,100 @@ impl Slots {
         self.salt ^ mix(epoch.number) ^ node_hash(&epoch.owner)
     }
 
-    pub(crate) fn set_desired(&mut self, recorded: DesiredState) {
-        let desired = self.assignment.with_planned_scales(recorded.clone());
-        self.recorded = recorded;
-        let before = std::mem::replace(&mut self.requested, desired.clone());
-        self.desired = desired;
+    pub(crate) fn set_desired(&mut self, mut desired: DesiredState) {
+        self.assignment.apply_scales(&mut desired);
+        let before = std::mem::replace(&mut self.desired, desired);
         self.replan = true;
         self.interrupted.retain(|spec, _| self.desired.contains_key(spec));
 
         for (spec, desired) in self.desired.clone() {
-            if before.get(&spec) != Some(&desired) {
+            let previous = before.get(&spec);
+            let has_new_secret = previous.is_some_and(|old| old.secrets != desired.secrets);
+            if previous.is_none() || has_new_secret {
                 self.crash_loops.record_change(&self.assignment, Some(spec));
             }
-            let has_new_secret = self.assignment.secrets_release(spec).is_none()
-                && before.get(&spec).is_some_and(|previous| previous.secrets != desired.secrets);
-            let Some(entry) = self.assignment.specs.get_mut(&spec) else { continue };
-            if entry.request != desired.request {
-                entry.autoscaled = None;
-                self.reset_spec(spec, desired.request);
-            } else if has_new_secret && entry.failed_starts > 0 {
+            if has_new_secret
+                && self.assignment.secrets_release(spec).is_none()
+                && self.assignment.specs.get(&spec).is_some_and(|entry| entry.failed_starts > 0)
+            {
                 // Completed instances stay completed, because they no longer count against quotas.
                 self.reset_backoff(spec);
             }
         }
 
         for (spec, assigned) in &mut self.assignment.specs {
-            // Clear the history of specs that are no longer loaded.
+            // Clear the errors of specs that are no longer loaded.
             let is_loaded = self.desired.contains_key(spec) || self.skipped.contains(spec);
-            if !is_loaded && (assigned.request != 0 || assigned.has_error()) {
+            if !is_loaded && assigned.has_error() {
                 let slots = take(&mut assigned.slots);
-                *assigned = SpecAssignment { slots, ..SpecAssignment::default() };
+                let scale = assigned.scale;
+                *assigned = SpecAssignment { slots, scale, ..SpecAssignment::default() };
                 self.has_changed = true;
             }
         }
     }
 
-    /// Handles a new scale request by resetting the backoff and letting completed instances run
-    /// again.
-    pub(crate) fn reset_spec(&mut self, spec: SpecId, request: u64) {
-        let assigned = self.spec_mut(spec);
-        assigned.slots.retain(|_, slot| slot.content != SlotContent::Completed);
-        assigned.request = request;
+    /// Sets the count of a loaded spec. This also resets its backoff, reruns its completed instances
+    /// and discards the autoscaler's decision.
+    pub(crate) fn set_scale(&mut self, spec: SpecId, count: u32, affinity: Option<SpecId>) {
+        let Some(desired) = self.desired.get(&spec) else { return };
+        let Some(&load) = desired.loads.first() else { return };
+        let is_kept = count > 0 || desired.requirements.service().is_none();
+        let scales = self.assignment.specs.values().filter_map(|entry| entry.scale);
+        let revision = scales.map(|scale| scale.revision.saturating_add(1)).max().unwrap_or(0);
+
+        self.replace_scale(spec, is_kept.then_some(Scale { count, affinity, load, revision }));
+        self.crash_loops.record_change(&self.assignment, Some(spec));
+
+        let scales = self.assignment.specs.values_mut().map(|entry| &mut entry.scale);
+        let mut stopped =
+            Vec::from_iter(scales.filter(|scale| scale.is_some_and(|own| own.count == 0)));
+        stopped.sort_by_key(|scale| scale.map(|own| own.revision));
+        stopped.into_iter().rev().skip(STOPPED_BUNDLES_MAX).for_each(|scale| *scale = None);
+    }
+
+    /// Applies a client's scale request, and remembers it.
+    pub(crate) fn apply_scale_request(
+        &mut self,
+        spec: SpecId,
+        count: u32,
+        affinity: Option<SpecId>,
+        applied: AppliedScale,
+    ) {
+        self.set_scale(spec, count, affinity);
+
+        // A restore starts the services of a project without deploying them.
+        if let Some(deployment) = &mut self.assignment.deployment {
+            deployment.has_served |=
+                self.desired.get(&spec).is_some_and(DesiredSpec::is_started_service);
+        }
+
+        let recent = &mut self.assignment.applied_scales;
+        let oldest = applied.at.as_millis().saturating_sub(AppliedScale::RETRY_WINDOW.as_millis());
+        recent.retain(|earlier| earlier.at.as_millis() >= oldest);
+        recent.push(applied);
+        recent.drain(..recent.len().saturating_sub(AppliedScale::COUNT_MAX));
+    }
+
+    /// Forgets the count and the failures of a spec, if `load` was its last one.
+    pub(crate) fn forget_load(&mut self, spec: SpecId, load: LoadId) {
+        if self.assignment.requested(spec, &[load]).is_some() {
+            self.replace_scale(spec, None);
+            self.spec_mut(spec).restarts = 0;
+        }
+    }
+
+    fn replace_scale(&mut self, spec: SpecId, scale: Option<Scale>) {
+        let entry = self.spec_mut(spec);
+        entry.scale = scale;
+        entry.autoscaled = None;
+        self.reset_spec(spec);
+        self.assignment.apply_scales(&mut self.desired);
+    }
+
+    /// Resets a spec's backoff, and lets its completed instances run again.
+    pub(crate) fn reset_spec(&mut self, spec: SpecId) {
+        self.spec_mut(spec).slots.retain(|_, slot| slot.content != SlotContent::Completed);
         self.reset_backoff(spec);
     }
 
@@ -241,7 +289,7 @@ impl Slots {
         }
         *assigned = SpecAssignment {
             slots: take(&mut assigned.slots),
-            request: assigned.request,
+            scale: assigned.scale,
             missing: assigned.missing,
             restarts: assigned.restarts,
             is_established: assigned.is_established,
@@ -262,7 +310,9 @@ impl Slots {
     pub(crate) fn next_proposal(&mut self) -> Arc<Assignment> {
         let Slots { assignment, desired, skipped, .. } = self;
         assignment.specs.retain(|spec, assigned| {
-            skipped.contains(spec)
+            // The record that loads the spec may not have reached this node yet.
+            assigned.scale.is_some()
+                || skipped.contains(spec)
                 || !assigned.is_empty()
                     && (desired.contains_key(spec) || !assigned.slots.is_empty())
         });
@@ -588,11 +638,9 @@ impl Slots {
     /// Returns a mutable reference to a spec's entry in the assignment, creating the entry if
     /// needed. Marks the assignment as changed.
     pub(crate) fn spec_mut(&mut self, spec: SpecId) -> &mut SpecAssignment {
-        let request = self.desired.get(&spec).map_or(0, |desired| desired.request);
         self.has_changed = true;
         self.replan = true;
-        let new = || SpecAssignment { request, ..SpecAssignment::default() };
-        self.assignment.specs.entry(spec).or_insert_with(new)
+        self.assignment.specs.entry(spec).or_default()
     }
 
     pub(crate) fn memory_mut(&mut self, id: SlotId) -> &mut SlotMemory {
@@ -608,7 +656,7 @@ impl Slots {
     /// Publishes an event about a deployment. Events are listed by service, so it is filed under
     /// `service`, or else under any running service.
     pub(crate) fn publish_project_event(&mut self, service: Option<SpecId>, decision: Decision) {
-        let mut running = self.requested.iter().filter(|(_, desired)| desired.scale > 0);
+        let mut running = self.desired.iter().filter(|(_, desired)| desired.requested > 0);
         let any = running.find(|(_, desired)| desired.requirements.service().is_some());
         let spec = service.or(any.map(|(id, _)| *id));
         self.events.push(DecisionEvent { spec, instance: None, decision });

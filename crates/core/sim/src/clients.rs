@@ -191,6 +191,7 @@ impl World {
             | Reply::Rejected(
                 CommandRejection::Busy { .. }
                 | CommandRejection::QuorumTimeout
+                | CommandRejection::NoOwner(_)
                 | CommandRejection::NotCore(_)
                 | CommandRejection::NodeTooOld(_)
                 | CommandRejection::DiskFailed

@@ -10,7 +10,7 @@ use conduct_node::{
     ArchiveEvent, Crash as Panic, Effect, EventKind, ExitReason, Fingerprint, Input, LinkOrder,
     Node, Settled, SettledMember, Write, state_disk_entries,
 };
-use conduct_state::{RecordKey, SpecRecordKind, State, WriterId};
+use conduct_state::{RecordKey, State, WriterId};
 
 use crate::bugs::Bug;
 use crate::disk::{Crash, DiskFault};
@@ -552,7 +552,7 @@ impl Daemon {
         // Only the spec's load record is poisonous, not other records that mention the spec.
         let contains_poison =
             |payload: &[u8]| payload.windows(poison.len()).any(|w| w == poison.as_bytes());
-        let is_load = |key: &RecordKey| matches!(key, RecordKey::Spec(_, SpecRecordKind::Load));
+        let is_load = |key: &RecordKey| matches!(key, RecordKey::Spec(_));
         // If the spec was loaded more than once, only the latest record is read.
         let mut read = state.records().filter(|record| state.get(record.key()) == Some(*record));
         let record =

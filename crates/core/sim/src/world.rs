@@ -595,9 +595,14 @@ impl World {
 
         let healed = self.recovery.iter().flat_map(|recovery| &recovery.healed);
         let stored = healed.filter_map(|node| {
-            Some(self.node(*node)?.state().scale(spec).map_or(0, |scale| scale.desired))
+            Some(self.stored_scale(self.node(*node)?.state(), spec).unwrap_or(0))
         });
         stored.fold(requested, Scales::with)
+    }
+
+    /// Returns the count that `state` holds for a spec, if one was set.
+    pub fn stored_scale(&self, state: &conduct_state::State, spec: SpecId) -> Option<u32> {
+        conduct_node::stored_scale(state, &self.history.specs[&spec].descriptor.project.name, spec)
     }
 
     /// Returns all scales of `spec` that a node may currently store or act on.

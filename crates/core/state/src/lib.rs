@@ -34,11 +34,8 @@ pub use clock::{
     ClockReading, Hlc, STAMP_AHEAD_MAX, Stamp, VERSION_MAX, VersionVector, WriteId, WriterId,
 };
 pub use delta::{Comparison, Delta, Digest, Summary};
-pub use record::{
-    Draft, NodeRecordKind, PayloadError, Pool, Rank, Record, RecordKey, SpecRecordKind,
-};
-pub use registers::Scale;
-pub use state::{Applied, LossCause, LostRequest, Restored, Salvage, State, Writes, Written};
+pub use record::{Draft, NodeRecordKind, PayloadError, Pool, Rank, Record, RecordKey};
+pub use state::{Applied, LostRequest, Restored, Salvage, State, Writes, Written};
 pub use store::Change;
 pub use writer_gc::WriterGc;
 

@@ -9,12 +9,12 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use conduct_model::{Digest, NodeKey, ProjectName, RequestId, SortedMap, SpecId};
+use conduct_model::{Digest, NodeKey, ProjectName, SortedMap, SpecId};
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::StateError;
-use crate::clock::{Stamp, WriteId, WriterId};
+use crate::clock::{Stamp, WriteId};
 use crate::codec::{self, CodecError, malformed};
 
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 256 << 10;
@@ -23,16 +23,14 @@ pub(crate) const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 /// records, because a joining node may receive 10,000 such records within seconds.
 const LOAD_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum number of spec load records that another record can depend on.
-pub(crate) const RECORD_LOADS_MAX: usize = 64;
-
 const KEY_BYTES_MAX: usize = 1024;
 
-/// The key of a replicated record. Keys of the same spec or node sort together, so lists of records
+/// The key of a replicated record. Keys of the same node sort together, so lists of records
 /// compress well.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum RecordKey {
-    Spec(SpecId, SpecRecordKind),
+    /// Marks the spec as loaded. Each load request creates a separate record.
+    Spec(SpecId),
     Node(NodeKey, NodeRecordKind),
     /// The assignment of a project's instances to nodes.
     Assignment(ProjectName),
@@ -43,18 +41,6 @@ pub enum RecordKey {
     /// An unrecognized record key written by a newer software version, kept as raw bytes.
     #[serde(skip)]
     Unknown(Arc<[u8]>),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum SpecRecordKind {
-    /// Marks the spec as loaded. Each load request creates a separate record.
-    Load,
-    /// The desired number of instances.
-    Scale,
-    /// A relative change to the desired number of instances, made by one request.
-    Offset(RequestId),
-    /// The sum of one writer's older relative scale changes, compacted into a single record.
-    OffsetSum(WriterId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -86,15 +72,8 @@ pub(crate) struct Header {
     #[serde(with = "key_bytes")]
     pub(crate) key: RecordKey,
     pub(crate) rank: Rank,
-    /// The desired number of instances. If the record changes the count by a relative amount, this
-    /// is the number to add or remove instead.
-    pub(crate) amount: i64,
-    /// For a record that increments or decrements a replica count: the timestamp of the request
-    /// that set the count being adjusted. For an object: the highest timestamp that it replaces.
+    /// For an object: the highest timestamp that it replaces.
     pub(crate) base: Option<Stamp>,
-    /// IDs of the writes that loaded this record's spec. They tie the record's lifetime to the
-    /// spec: once an unload has removed all of these writes, the record is dropped too.
-    pub(crate) loads: Vec<WriteId>,
 }
 
 /// An immutable replicated record. Updating a key creates a new record.
@@ -112,9 +91,7 @@ pub struct Record {
 pub struct Draft {
     pub(crate) key: RecordKey,
     pub(crate) rank: Rank,
-    pub(crate) amount: i64,
     pub(crate) base: Option<Stamp>,
-    pub(crate) loads: Vec<WriteId>,
     pub(crate) payload: Vec<u8>,
     pub(crate) value: Arc<dyn Any + Send + Sync>,
 }
@@ -139,19 +116,12 @@ impl RecordKey {
     /// a field to the payload type does not require a bump.
     const fn format(&self) -> u8 {
         match self {
-            RecordKey::Spec(..)
+            RecordKey::Spec(_)
             | RecordKey::Node(..)
             | RecordKey::Assignment(_)
             | RecordKey::Forgotten
             | RecordKey::Object(..)
             | RecordKey::Unknown(_) => 1,
-        }
-    }
-
-    pub fn spec(&self) -> Option<SpecId> {
-        match self {
-            RecordKey::Spec(spec, _) => Some(*spec),
-            _ => None,
         }
     }
 }
@@ -169,42 +139,23 @@ impl Draft {
     pub fn new<T: Serialize + Any + Send + Sync>(key: RecordKey, rank: Rank, value: T) -> Draft {
         let mut payload = vec![key.format()];
         payload.extend(codec::encode(&value));
-        Draft {
-            key,
-            rank,
-            amount: 0,
-            base: None,
-            loads: Vec::new(),
-            payload,
-            value: Arc::new(value),
-        }
+        Draft { key, rank, base: None, payload, value: Arc::new(value) }
     }
 
     pub(crate) fn check(&self) -> Result<(), StateError> {
         let max = match self.key {
-            RecordKey::Spec(_, SpecRecordKind::Load) => LOAD_BYTES_MAX,
+            RecordKey::Spec(_) => LOAD_BYTES_MAX,
             _ => PAYLOAD_BYTES_MAX,
         };
         if self.payload.len() > max {
             let bytes = self.payload.len();
             return Err(StateError::Payload { bytes, max });
         }
-        if self.loads.len() > RECORD_LOADS_MAX {
-            Err(StateError::Full("loads of one spec", RECORD_LOADS_MAX))
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 
     pub(crate) fn write(self, id: WriteId) -> Record {
-        let header = Header {
-            id,
-            key: self.key,
-            rank: self.rank,
-            amount: self.amount,
-            base: self.base,
-            loads: self.loads,
-        };
+        let header = Header { id, key: self.key, rank: self.rank, base: self.base };
 
         let mut bytes = codec::encode(&header);
         let payload_offset = bytes.len();
@@ -241,17 +192,6 @@ impl Record {
 
     pub fn stamp(&self) -> Option<Stamp> {
         self.header.rank.stamp()
-    }
-
-    /// Returns the desired number of instances. For a relative scale change, returns the number of
-    /// instances to add or remove.
-    pub fn amount(&self) -> i64 {
-        self.header.amount
-    }
-
-    /// Returns the IDs of the spec load records that this record depends on.
-    pub fn loads(&self) -> &[WriteId] {
-        &self.header.loads
     }
 
     pub(crate) fn base(&self) -> Option<Stamp> {
@@ -297,8 +237,7 @@ impl Record {
 
     pub(crate) fn decode(bytes: Vec<u8>) -> Result<Record, CodecError> {
         let (header, payload_offset): (Header, usize) = codec::decode_first(&bytes)?;
-        let is_too_large = bytes.len() - payload_offset > PAYLOAD_BYTES_MAX;
-        if is_too_large || header.loads.len() > RECORD_LOADS_MAX {
+        if bytes.len() - payload_offset > PAYLOAD_BYTES_MAX {
             return Err(CodecError::Malformed("record is too large".to_owned()));
         }
 
@@ -392,10 +331,7 @@ impl fmt::Debug for Record {
 impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RecordKey::Spec(spec, SpecRecordKind::Load) => {
-                write!(f, "spec {}", spec.short())
-            }
-            RecordKey::Spec(spec, _) => write!(f, "desired scale of {}", spec.short()),
+            RecordKey::Spec(spec) => write!(f, "spec {}", spec.short()),
             RecordKey::Node(node, NodeRecordKind::Report) => {
                 write!(f, "report of {}", node.short())
             }
@@ -483,6 +419,7 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::WriterId;
 
     fn new_record<T: Serialize + Any + Send + Sync>(value: T) -> Record {
         let draft = Draft::new(RecordKey::Forgotten, Rank::Counted(1, 0), value);

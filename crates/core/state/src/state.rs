@@ -12,7 +12,7 @@ use crate::clock::{Clock, Hlc, VERSION_MAX, VersionVector, WriteId, WriterId};
 use crate::codec::{self, CodecError, malformed};
 use crate::delta::{Event, ForgetRound, REMOVES_MAX, RecentEvents, TransferBuffer};
 use crate::gossip::GossipQueue;
-use crate::record::{Draft, Pool, Rank, Record, RecordKey, SpecRecordKind};
+use crate::record::{Draft, Pool, Rank, Record, RecordKey};
 use crate::store::{Change, Store};
 
 /// Limit on the number of replicated records. At the limit, a node creates no new records, but
@@ -68,7 +68,7 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 pub struct Applied {
     /// The changed records, sorted by key.
     pub changes: Vec<Change>,
-    /// Requests made through this node that are no longer in effect.
+    /// Object writes made through this node that lost to a concurrent write.
     pub lost: Vec<LostRequest>,
     pub writes: Writes,
     /// Whether a received write depends on a write that this node is missing. If so, the caller
@@ -83,19 +83,11 @@ pub struct Applied {
     pub is_writer_pruned: bool,
 }
 
-/// A request made through this node that was superseded or canceled.
+/// An object write made through this node that a concurrent write superseded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LostRequest {
     pub record: Arc<Record>,
-    pub cause: LossCause,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LossCause {
-    /// A concurrent request with a later timestamp superseded the request.
-    Race(WriteId),
-    /// The request was canceled because its spec was unloaded.
-    Unload,
+    pub winner: WriteId,
 }
 
 /// The result of a local write.
@@ -244,10 +236,9 @@ impl State {
         let id = WriteId::new(self.writer, self.version() + 1);
         let record = draft.map(|draft| self.intern(Arc::new(draft.write(id))));
         let has_stamp = record.as_ref().is_some_and(|record| record.stamp().is_some());
-        let mut removed = self.store.remove(&removes);
+        let removed = self.store.remove(&removes);
         self.store.set_version(id.writer, id.version);
         self.store.insert(record.clone());
-        removed.extend(self.store.remove_orphans(removes.iter().copied().collect()));
         self.pending.push_back(PendingWrite {
             event: Arc::new(Event::new(id, record, removes)),
             removed: removed.into_iter().map(|record| (record.id(), Some(record))).collect(),
@@ -297,15 +288,11 @@ impl State {
     /// Returns the record store as peers see it, without local writes that are not persisted yet.
     pub(crate) fn published_store(&self) -> Store {
         let mut store = self.store.clone();
-        let mut restored = Vec::new();
         for PendingWrite { event, removed } in self.pending.iter().rev() {
             store.remove(&SortedSet::from([event.id()]));
             store.insert(removed.values().flatten().cloned());
-            restored.extend(removed.keys());
         }
         store.set_version(self.writer, self.stored);
-        // The loads that the restored records depend on may have been removed in the meantime.
-        store.remove_orphans(restored);
         store
     }
 
@@ -315,17 +302,6 @@ impl State {
         for pending in &mut self.pending {
             let removed = pending.removed.iter_mut();
             removed.filter(|(id, _)| is_removed(**id)).for_each(|(_, record)| *record = None);
-        }
-    }
-
-    /// Removes the leftover records of any spec that was unloaded by a write in `changed`.
-    pub(crate) fn remove_orphans(&mut self, changed: Vec<WriteId>) {
-        let orphans = self.store.remove_orphans(changed);
-        // Pending local writes may be the only cause, so rolling them back must restore the
-        // records.
-        if let Some(last) = self.pending.back_mut() {
-            let orphans = orphans.into_iter().map(|record| (record.id(), Some(record)));
-            last.removed.extend(orphans);
         }
     }
 
@@ -350,17 +326,8 @@ impl State {
             return applied;
         }
 
-        let is_local =
-            |record: &&Arc<Record>| record.stamp().is_some_and(|stamp| stamp.node == self.me);
-        let orphans = diff.orphans.iter().filter_map(|id| diff.removed.get(id));
-        applied.lost = orphans
-            .filter(is_local)
-            .map(|record| lost_request(record, LossCause::Unload))
-            .collect();
         applied.changes = self.store.changes(&diff);
-        for change in &applied.changes {
-            applied.lost.extend(self.lost_races(change));
-        }
+        applied.lost = applied.changes.iter().filter_map(|change| self.lost_race(change)).collect();
 
         let added = diff.added.values();
         let removed = diff.removed.keys();
@@ -373,37 +340,20 @@ impl State {
         applied
     }
 
-    /// Returns the client requests that this node handled but that a concurrent write overrode in
-    /// `change`. If the other writer had already seen a request, the overwrite was deliberate and
-    /// the request is not returned.
-    fn lost_races(&self, change: &Change) -> Vec<LostRequest> {
-        let before = change.before.as_ref();
-        let Some(after) = change.after.as_ref().filter(|after| before != Some(*after)) else {
-            return Vec::new();
+    /// Returns the object write that this node handled but that a concurrent write overrode in
+    /// `change`. If the other writer had already seen it, the overwrite was deliberate and removed
+    /// the record, so it is not returned.
+    fn lost_race(&self, change: &Change) -> Option<LostRequest> {
+        let Change { key: RecordKey::Object(..), before: Some(before), after: Some(after) } =
+            change
+        else {
+            return None;
         };
 
-        let is_local =
-            |record: &&Arc<Record>| record.stamp().is_some_and(|stamp| stamp.node == self.me);
-        let exists = |record: &&Arc<Record>| self.store.contains(record.id());
-        let mut losers: Vec<&Arc<Record>> = Vec::new();
-        match change.key {
-            RecordKey::Spec(spec, SpecRecordKind::Scale) => {
-                losers.extend(before.filter(exists));
-                let base = before.and_then(|before| before.stamp());
-                losers.extend(self.offsets(spec).filter(|offset| offset.base() == base));
-            }
-            RecordKey::Object(..) => losers.extend(before.filter(exists)),
-            _ => {}
-        }
-
-        let losers = losers.into_iter().filter(is_local);
-        losers.map(|record| lost_request(record, LossCause::Race(after.id()))).collect()
+        let is_local = before.stamp().is_some_and(|stamp| stamp.node == self.me);
+        (is_local && self.store.contains(before.id()))
+            .then(|| LostRequest { record: Arc::clone(before), winner: after.id() })
     }
-}
-
-fn lost_request(record: &Arc<Record>, cause: LossCause) -> LostRequest {
-    let record = Arc::clone(record);
-    LostRequest { record, cause }
 }
 
 // On-disk format: one entry per record, one per version vector entry, and a seal (checksum) over
@@ -614,7 +564,6 @@ impl State {
         }
 
         self.store.insert(records.into_values());
-        self.remove_orphans(self.store.loads_with_dependents());
         self.refresh_pruned_writers();
         self.finish()
     }

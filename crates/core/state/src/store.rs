@@ -21,9 +21,6 @@ const BULK_RECORDS_MIN: usize = 64;
 pub(crate) struct Store {
     by_id: Arc<Vec<Arc<Record>>>,
     by_key: Arc<Vec<Arc<Record>>>,
-    /// Index for finding the records that depend on a loaded spec. Each pair holds the ID of the
-    /// write that loaded the spec, then the ID of a dependent record. The pairs are sorted.
-    dependents: Arc<Vec<(WriteId, WriteId)>>,
     pub(crate) vector: VersionVector,
     /// Writers pruned from the version vector. All of their writes count as known.
     pub(crate) pruned: Arc<SortedSet<WriterId>>,
@@ -37,8 +34,6 @@ pub(crate) struct Store {
 pub(crate) struct Diff {
     pub(crate) added: SortedMap<WriteId, Arc<Record>>,
     pub(crate) removed: SortedMap<WriteId, Arc<Record>>,
-    /// Records that were removed because their spec was unloaded.
-    pub(crate) orphans: SortedSet<WriteId>,
     pub(crate) writers: SortedSet<WriterId>,
 }
 
@@ -114,51 +109,17 @@ impl Store {
     }
 
     pub(crate) fn records_for(&self, key: &RecordKey) -> &[Arc<Record>] {
-        self.records_between(key, key)
-    }
-
-    pub(crate) fn records_between(&self, first: &RecordKey, last: &RecordKey) -> &[Arc<Record>] {
-        let start = self.by_key.partition_point(|record| record.key() < first);
-        let rest = &self.by_key[start..];
-        &rest[..rest.iter().take_while(|record| record.key() <= last).count()]
+        let rest = &self.by_key[self.by_key.partition_point(|record| record.key() < key)..];
+        &rest[..rest.iter().take_while(|record| record.key() == key).count()]
     }
 
     /// Returns the current record for a key. Among concurrent records, the one with the highest
     /// rank wins.
     pub(crate) fn read(&self, key: &RecordKey) -> Option<&Arc<Record>> {
         match self.records_for(key) {
-            [] => None,
-            [one] => Some(one).filter(|record| self.is_active(record)),
-            several => latest(several.iter().filter(|record| self.is_active(record))),
+            [one] => Some(one),
+            records => latest(records.iter()),
         }
-    }
-
-    /// Returns whether a record is in effect. A request for a spec can arrive before any record
-    /// that loads the spec, and stays inactive until one does. All other records are always active.
-    pub(crate) fn is_active(&self, record: &Record) -> bool {
-        let mut loads = record.loads().iter();
-        record.loads().is_empty() || loads.any(|load| self.contains(*load))
-    }
-
-    /// Returns whether a record is orphaned because its spec was unloaded. A record lists the
-    /// writes that loaded its spec, and is orphaned once all of those have been removed. Removal is
-    /// permanent, so no late write can make the record valid again, and it is safe to drop.
-    fn is_orphaned(&self, record: &Record) -> bool {
-        let is_removed = |load: &WriteId| self.covers(*load) && !self.contains(*load);
-        !record.loads().is_empty() && record.loads().iter().all(is_removed)
-    }
-
-    pub(crate) fn dependents(&self, load: WriteId) -> impl Iterator<Item = WriteId> + '_ {
-        let start = self.dependents.partition_point(|pair| pair.0 < load);
-        let pairs = self.dependents[start..].iter();
-        pairs.take_while(move |pair| pair.0 == load).map(|pair| pair.1)
-    }
-
-    /// Returns the IDs of all spec load records that another record depends on.
-    pub(crate) fn loads_with_dependents(&self) -> Vec<WriteId> {
-        let mut loads: Vec<WriteId> = self.dependents.iter().map(|pair| pair.0).collect();
-        loads.dedup();
-        loads
     }
 
     /// Sets a writer's entry in the version vector. Version 0 removes the entry.
@@ -187,12 +148,6 @@ impl Store {
             if let Err(at) = self.find_by_key(&record) {
                 insert_tight(Arc::make_mut(&mut self.by_key), at, Arc::clone(&record));
             }
-            for load in record.loads() {
-                let pair = (*load, record.id());
-                if let Err(at) = self.dependents.binary_search(&pair) {
-                    insert_tight(Arc::make_mut(&mut self.dependents), at, pair);
-                }
-            }
             if let Err(at) = self.find(record.id()) {
                 insert_tight(Arc::make_mut(&mut self.by_id), at, record);
             }
@@ -200,13 +155,6 @@ impl Store {
     }
 
     fn insert_many(&mut self, records: Vec<Arc<Record>>) {
-        let dependents = Arc::make_mut(&mut self.dependents);
-        for record in &records {
-            dependents.extend(record.loads().iter().map(|load| (*load, record.id())));
-        }
-        dependents.sort_unstable();
-        dependents.dedup();
-
         let keyed = Arc::make_mut(&mut self.by_key);
         keyed.extend(records.iter().cloned());
         keyed.sort_by(|a, b| by_key(a).cmp(&by_key(b)));
@@ -231,7 +179,6 @@ impl Store {
             let is_kept = |record: &Arc<Record>| !ids.contains(&record.id());
             Arc::make_mut(&mut self.by_id).retain(is_kept);
             Arc::make_mut(&mut self.by_key).retain(is_kept);
-            Arc::make_mut(&mut self.dependents).retain(|pair| !ids.contains(&pair.1));
             return removed;
         }
 
@@ -241,29 +188,6 @@ impl Store {
             }
             if let Ok(at) = self.find_by_key(record) {
                 Arc::make_mut(&mut self.by_key).remove(at);
-            }
-            for load in record.loads() {
-                if let Ok(at) = self.dependents.binary_search(&(*load, record.id())) {
-                    Arc::make_mut(&mut self.dependents).remove(at);
-                }
-            }
-        }
-        removed
-    }
-
-    /// Removes the records of unloaded specs, along with any records that depend on them. Only
-    /// checks records affected by the writes in `changed`.
-    pub(crate) fn remove_orphans(&mut self, mut changed: Vec<WriteId>) -> Vec<Arc<Record>> {
-        let mut removed = Vec::new();
-        while let Some(id) = changed.pop() {
-            let candidates = self.dependents(id).chain([id]);
-            let is_orphan =
-                |id: &WriteId| self.get(*id).is_some_and(|record| self.is_orphaned(record));
-            let orphans: SortedSet<WriteId> = candidates.filter(is_orphan).collect();
-            if !orphans.is_empty() {
-                removed.extend(self.remove(&orphans));
-                self.diff.orphans.extend(&orphans);
-                changed.extend(orphans);
             }
         }
         removed
@@ -275,35 +199,21 @@ impl Store {
     }
 
     /// Returns the keys whose value was changed by `diff`, in sorted order. A spec can have several
-    /// `Load` records, and adding or removing any of them counts as a change.
+    /// load records, and adding or removing any of them counts as a change.
     pub(crate) fn changes(&self, diff: &Diff) -> Vec<Change> {
-        let mut keys: SortedMap<&RecordKey, Vec<&Arc<Record>>> = SortedMap::new();
-        for record in diff.added.values().chain(diff.removed.values()) {
-            keys.entry(record.key()).or_default();
-            let dependents = self.dependents(record.id());
-            for dependent in dependents.filter_map(|id| self.get(id)) {
-                keys.entry(dependent.key()).or_default();
-            }
-        }
+        let mut keys: SortedMap<&RecordKey, Vec<&Arc<Record>>> =
+            diff.added.values().map(|record| (record.key(), Vec::new())).collect();
         for record in diff.removed.values() {
             keys.entry(record.key()).or_default().push(record);
         }
 
-        let existed = |id: WriteId| {
-            diff.removed.contains_key(&id) || self.contains(id) && !diff.added.contains_key(&id)
-        };
-        let was_active = |record: &&Arc<Record>| {
-            let mut loads = record.loads().iter();
-            let had_load = record.loads().is_empty() || loads.any(|load| existed(*load));
-            had_load && existed(record.id())
-        };
-
         let mut changes = Vec::new();
         for (key, removed) in keys {
-            let known = self.records_for(key).iter().chain(removed);
-            let before = latest(known.filter(was_active)).cloned();
+            let current = self.records_for(key).iter();
+            let kept = current.filter(|record| !diff.added.contains_key(&record.id()));
+            let before = latest(kept.chain(removed)).cloned();
             let after = self.read(key).cloned();
-            if before != after || matches!(key, RecordKey::Spec(_, crate::SpecRecordKind::Load)) {
+            if before != after || matches!(key, RecordKey::Spec(_)) {
                 let key = key.clone();
                 changes.push(Change { key, before, after });
             }

@@ -280,7 +280,6 @@ impl State {
         self.mark_removed_by_peer(|id| event.removes.contains(&id));
         self.store.set_version(id.writer, id.version);
         self.store.insert(event.record().cloned());
-        self.remove_orphans(event.removes.iter().copied().chain([id]).collect());
         self.recent.push(event);
         self.gossip.push(id);
     }
@@ -401,7 +400,6 @@ impl State {
         self.recent.remove_writers(&skipped);
 
         self.store.insert(added);
-        self.remove_orphans(self.store.loads_with_dependents());
         self.transfer = TransferBuffer::default();
         self.apply_buffered();
         let is_writer_pruned = self.refresh_pruned_writers();

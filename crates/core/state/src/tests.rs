@@ -3,13 +3,11 @@
 
 use std::collections::VecDeque;
 
-use conduct_model::{
-    Digest as Sha, NodeKey, RequestId, SortedMap, SortedSet, SpecId, Time, WallTime,
-};
+use conduct_model::{Digest as Sha, NodeKey, SortedMap, SortedSet, SpecId, Time, WallTime};
 use proptest::prelude::*;
 
 use crate::codec::{decode, encode};
-use crate::registers::{LOADS_MAX, OFFSET_COMPACTION_THRESHOLD};
+use crate::registers::LOADS_MAX;
 use crate::writer_gc::ROUND_DURATION_MIN;
 use crate::*;
 
@@ -58,15 +56,18 @@ fn unload(state: &mut State, name: u64) {
     let _ = persist(state, written);
 }
 
-fn scale(state: &mut State, secs: u64, name: u64, to: u32) {
-    let written = state.set_scale(at(secs), spec_id(name), to, ()).unwrap();
+fn object_key(name: u64) -> RecordKey {
+    RecordKey::Object("drain".into(), name.to_string().into())
+}
+
+fn set(state: &mut State, secs: u64, name: u64, value: u32) {
+    let written = state.set(at(secs), object_key(name), value).unwrap();
     let _ = persist(state, written);
 }
 
-fn offset(state: &mut State, secs: u64, name: u64, request: u128, by: i32) {
-    let request = RequestId::from_u128(request);
-    let written = state.add_scale_offset(at(secs), spec_id(name), request, by).unwrap();
-    let _ = persist(state, written.unwrap());
+fn remove(state: &mut State, name: u64) {
+    let written = state.remove(&object_key(name)).unwrap().unwrap();
+    let _ = persist(state, written);
 }
 
 fn report(state: &mut State, generation: u64, version: u64) {
@@ -76,12 +77,16 @@ fn report(state: &mut State, generation: u64, version: u64) {
     let _ = persist(state, written);
 }
 
-fn desired(state: &State, name: u64) -> Option<u32> {
-    state.scale(spec_id(name)).map(|scale| scale.desired)
+fn value(state: &State, name: u64) -> Option<u32> {
+    state.get(&object_key(name)).map(|record| *record.read().unwrap())
 }
 
 fn spec_ids(state: &State) -> SortedSet<SpecId> {
-    state.records().filter_map(|record| record.key().spec()).collect()
+    let specs = state.records().filter_map(|record| match record.key() {
+        RecordKey::Spec(spec) => Some(*spec),
+        _ => None,
+    });
+    specs.collect()
 }
 
 /// Pulls all writes from `sender` into `receiver`, in messages of `budget` bytes. Returns the
@@ -124,51 +129,45 @@ fn sync_all(states: &mut [State]) {
 }
 
 #[test]
-fn later_concurrent_scale_wins_and_loser_is_reported() {
+fn later_concurrent_write_wins_and_loser_is_reported() {
     let mut states = nodes::<3>();
-    load(&mut states[0], 1, 7);
-    sync_all(&mut states);
-
-    scale(&mut states[0], 10, 7, 2);
-    scale(&mut states[1], 11, 7, 5);
+    set(&mut states[0], 10, 7, 2);
+    set(&mut states[1], 11, 7, 5);
     let sender = states[1].clone();
     let lost = pull(&mut states[0], &sender).lost;
-    assert_eq!((lost.len(), lost[0].record.amount()), (1, 2));
-    assert!(matches!(lost[0].cause, LossCause::Race(id) if id.writer == writer(1)));
+    assert_eq!((lost.len(), *lost[0].record.read::<u32>().unwrap()), (1, 2));
+    assert_eq!(lost[0].winner.writer, writer(1));
+    assert!(!states[0].is_in_effect(&lost[0].record));
     sync_all(&mut states);
-    assert!(states.iter().all(|state| desired(state, 7) == Some(5)));
+    assert!(states.iter().all(|state| value(state, 7) == Some(5)));
 
     // A causally later request wins regardless of the wall clock.
-    scale(&mut states[2], 2, 7, 1);
+    set(&mut states[2], 2, 7, 1);
     let sender = states[2].clone();
     assert!(pull(&mut states[0], &sender).lost.is_empty());
-    assert_eq!(desired(&states[0], 7), Some(1));
+    assert_eq!(value(&states[0], 7), Some(1));
 }
 
 #[test]
 fn update_wins_over_concurrent_reencoding() {
-    let name = RecordKey::Object("secret".into(), "shop/db".into());
-    let value = |state: &State| *state.get(&name).unwrap().read::<u8>().unwrap();
     let mut states = nodes::<3>();
-    let written = states[0].set(at(10), name.clone(), 1_u8).unwrap();
-    let _ = persist(&mut states[0], written);
+    set(&mut states[0], 10, 7, 1);
     sync_all(&mut states);
 
     // This node's clock is behind.
-    let written = states[0].set(at(5), name.clone(), 2_u8).unwrap();
-    let _ = persist(&mut states[0], written);
+    set(&mut states[0], 5, 7, 2);
     for state in &mut states[1..] {
-        let written = state.reencode(name.clone(), 101_u8).unwrap().unwrap();
+        let written = state.reencode(object_key(7), 101_u32).unwrap().unwrap();
         let _ = persist(state, written);
-        assert_eq!(value(state), 101);
+        assert_eq!(value(state, 7), Some(101));
     }
 
     sync_all(&mut states);
-    assert!(states.iter().all(|state| value(state) == 2));
+    assert!(states.iter().all(|state| value(state, 7) == Some(2)));
 }
 
 #[test]
-fn unload_cancels_concurrent_scale_but_not_concurrent_load() {
+fn load_wins_over_concurrent_unload() {
     let mut states = nodes::<3>();
     load(&mut states[0], 1, 7);
     load(&mut states[0], 1, 8);
@@ -176,90 +175,27 @@ fn unload_cancels_concurrent_scale_but_not_concurrent_load() {
 
     unload(&mut states[0], 7);
     unload(&mut states[0], 8);
-    scale(&mut states[1], 10, 7, 5);
     load(&mut states[1], 10, 8);
 
-    let sender = states[0].clone();
-    let lost = pull(&mut states[1], &sender).lost;
-    assert_eq!(lost.iter().map(|request| request.cause).collect::<Vec<_>>(), [LossCause::Unload]);
     sync_all(&mut states);
-    for state in &states {
+    for state in &mut states {
         assert_eq!(state.len(), 1, "unloading must leave no records behind");
         assert_eq!(state.loads(spec_id(8)).len(), 1);
+        assert_eq!(state.unload(spec_id(7)).unwrap_err(), StateError::NotLoaded(spec_id(7)));
     }
-
-    // A reloaded spec starts without a scale.
-    load(&mut states[0], 11, 7);
-    assert_eq!(desired(&states[0], 7), None);
 }
 
 #[test]
-fn concurrent_offsets_each_count_once() {
-    let mut states = nodes::<3>();
-    load(&mut states[0], 1, 7);
-    scale(&mut states[0], 2, 7, 3);
-    sync_all(&mut states);
-
-    offset(&mut states[0], 10, 7, 1, 1);
-    offset(&mut states[1], 10, 7, 2, 1);
-    // The first client got no response and retried on another node.
-    offset(&mut states[2], 11, 7, 1, 1);
-    sync_all(&mut states);
-    assert!(states.iter().all(|state| desired(state, 7) == Some(5)));
-    let again = states[2].add_scale_offset(at(12), spec_id(7), RequestId::from_u128(1), 1);
-    assert!(again.unwrap().is_none());
-
-    // An absolute scale supersedes the offsets, and a concurrent offset is reported as lost.
-    scale(&mut states[1], 20, 7, 1);
-    offset(&mut states[0], 21, 7, 3, 1);
-    let sender = states[1].clone();
-    let lost = pull(&mut states[0], &sender).lost;
-    assert_eq!(lost.iter().map(|request| request.record.amount()).collect::<Vec<_>>(), [1]);
-    sync_all(&mut states);
-    assert!(states.iter().all(|state| desired(state, 7) == Some(1)));
-    offset(&mut states[0], 22, 7, 4, -3);
-    assert_eq!(desired(&states[0], 7), Some(0), "the scale must be clamped to zero");
-}
-
-#[test]
-fn offsets_are_compacted_only_after_retry_window() {
-    let mut states = nodes::<2>();
-    load(&mut states[0], 1, 7);
-    scale(&mut states[0], 2, 7, 10);
-    let count = OFFSET_COMPACTION_THRESHOLD as u32 + 10;
-    for request in 0..count {
-        offset(&mut states[0], 3, 7, u128::from(request), 1);
-    }
-    sync_all(&mut states);
-    offset(&mut states[1], 4, 7, 1_000, 1);
-
-    let soon = WallTime::from_millis(60_000);
-    assert!(states[0].compact_offsets(soon, spec_id(7)).unwrap().is_none());
-    let late = WallTime::from_millis(3_600_000);
-    let sum = states[0].compact_offsets(late, spec_id(7)).unwrap().unwrap();
-    let _ = persist(&mut states[0], sum);
-    sync_all(&mut states);
-    for state in &states {
-        assert_eq!(desired(state, 7), Some(10 + count + 1));
-        assert!(state.len() < 10, "{} records", state.len());
-    }
-
-    unload(&mut states[1], 7);
-    assert!(states[1].is_empty());
-}
-
-#[test]
-fn repeated_loads_are_bounded_and_preserve_scale() {
+fn repeated_loads_are_bounded_and_keep_the_oldest_and_newest() {
     let [mut state] = nodes::<1>();
-    let rejected = state.set_scale(at(1), spec_id(7), 1, ()).unwrap_err();
-    assert_eq!(rejected, StateError::NotLoaded(spec_id(7)));
-    load(&mut state, 1, 7);
-    scale(&mut state, 2, 7, 3);
-    for secs in 3..200 {
+    for secs in 1..=101 {
         load(&mut state, secs, 7);
     }
-    assert_eq!(state.loads(spec_id(7)).len(), LOADS_MAX);
-    assert_eq!(desired(&state, 7), Some(3));
+
+    let versions = Vec::from_iter(state.loads(spec_id(7)).iter().map(|load| load.id().version));
+    assert_eq!(versions.len(), LOADS_MAX);
+    assert_eq!(versions[0], 1);
+    assert!(versions.ends_with(&Vec::from_iter(92..=101)), "{versions:?}");
 }
 
 #[test]
@@ -290,13 +226,14 @@ fn peers_only_see_persisted_writes() {
     let mut state = node(0);
     let mut peer = node(1);
     load(&mut state, 1, 1);
-    scale(&mut state, 1, 1, 2);
+    set(&mut state, 1, 1, 2);
     let _ = pull(&mut peer, &state);
     let summary = state.summary();
 
+    let _ = state.remove(&object_key(1)).unwrap();
     let unloaded = state.unload(spec_id(1)).unwrap();
     let loaded = state.load(at(2), spec_id(2), 2).unwrap();
-    assert_eq!(spec_ids(&state), [spec_id(2)].into(), "the node itself sees both");
+    assert_eq!(spec_ids(&state), [spec_id(2)].into(), "the node sees its own writes");
     assert_eq!(state.summary(), summary);
     assert!(state.delta(&peer.digest(), FRAME).unwrap().is_none());
     let mut joiner = node(2);
@@ -305,8 +242,8 @@ fn peers_only_see_persisted_writes() {
 
     let mut rolled_back = state.clone();
     let undone = rolled_back.roll_back_pending();
-    assert_eq!((rolled_back.summary(), desired(&rolled_back, 1)), (summary, Some(2)));
-    assert_eq!(undone.changes.len(), 3, "two specs and a scale");
+    assert_eq!((rolled_back.summary(), value(&rolled_back, 1)), (summary, Some(2)));
+    assert_eq!(undone.changes.len(), 3, "two specs and an object");
 
     let _ = state.mark_stored(unloaded.id.version);
     let _ = pull(&mut peer, &state);
@@ -339,7 +276,7 @@ fn out_of_order_write_waits_for_its_dependency() {
 fn gossip_announces_only_the_latest_write_and_then_stops() {
     let [mut sender, mut receiver] = nodes::<2>();
     load(&mut sender, 1, 1);
-    scale(&mut sender, 2, 1, 3);
+    set(&mut sender, 2, 1, 3);
 
     let latest = sender.vector().clone();
     assert!([(); 2].iter().all(|()| sender.take_gossip(2) == latest));
@@ -355,7 +292,7 @@ fn gossip_announces_only_the_latest_write_and_then_stops() {
 fn bit_flip_never_produces_corrupt_record() {
     let [mut sender, receiver] = nodes::<2>();
     load(&mut sender, 1, 1);
-    scale(&mut sender, 2, 1, 3);
+    set(&mut sender, 2, 1, 3);
     let good = encode(&sender.own_writes(0, DATAGRAM).unwrap());
 
     for bit in 0..good.len() * 8 {
@@ -422,13 +359,10 @@ fn lost_part_is_requested_again() {
 }
 
 #[test]
-fn unknown_records_are_forwarded_and_removed_with_their_spec() {
+fn unknown_records_are_forwarded_unchanged() {
     let mut states = nodes::<4>();
-    load(&mut states[0], 1, 1);
-    let load = states[0].loads(spec_id(1))[0].id();
     let unknown = RecordKey::Unknown(b"\xf0rollout"[..].into());
-    let mut draft = Draft::new(unknown.clone(), Rank::Counted(3, 1), "of the future".to_owned());
-    draft.loads = vec![load];
+    let draft = Draft::new(unknown.clone(), Rank::Counted(3, 1), "of the future".to_owned());
     let written = states[0].put(draft).unwrap();
     let _ = persist(&mut states[0], written);
 
@@ -439,10 +373,6 @@ fn unknown_records_are_forwarded_and_removed_with_their_spec() {
     let first = states[0].get(&unknown);
     let last = states[3].get(&unknown);
     assert_eq!(first.unwrap().as_bytes(), last.unwrap().as_bytes());
-
-    unload(&mut states[2], 1);
-    sync_all(&mut states);
-    assert!(states[0].is_empty());
 }
 
 type Disk = SortedMap<Vec<u8>, Vec<u8>>;
@@ -460,8 +390,7 @@ fn restore(disk: &Disk) -> Restored {
     State::restore(key(0), writer(1_000), disk, None)
 }
 
-/// Returns a replicated state and its disk after a mix of requests to load, scale and unload
-/// specs.
+/// Returns a replicated state and its disk after a mix of loads, object writes and an unload.
 fn populated_state() -> (State, Disk) {
     let mut state = node(0);
     let mut peer = node(1);
@@ -471,7 +400,7 @@ fn populated_state() -> (State, Disk) {
     load(&mut peer, 2, 2);
     write(&mut disk, pull(&mut state, &peer).writes);
     for name in [1, 2] {
-        let written = state.set_scale(at(5), spec_id(name), 2, ()).unwrap();
+        let written = state.set(at(5), object_key(name), 2_u32).unwrap();
         write(&mut disk, persist(&mut state, written).writes);
     }
     let written = state.unload(spec_id(1)).unwrap();
@@ -679,12 +608,13 @@ fn load_unload_cycles_leave_no_tombstones() {
     let [mut one, mut offline] = nodes::<2>();
     for name in 0..20 {
         load(&mut one, 1, name);
-        scale(&mut one, 1, name, 1);
+        set(&mut one, 1, name, 1);
     }
     let _ = pull(&mut offline, &one);
 
     for name in 0..20 {
         unload(&mut one, name);
+        remove(&mut one, name);
     }
     for cycle in 0..100_000 {
         load(&mut one, cycle, 100 + cycle % 50);
@@ -733,6 +663,7 @@ impl World {
         let node = usize::from(actor) % self.nodes.len();
         let other = usize::from(other_node) % self.nodes.len();
         let name = spec_id(u64::from(other_node % 3));
+        let object = object_key(u64::from(other_node % 3));
         self.clock += 1;
         let clock = at(self.clock);
         let state = &mut self.nodes[node];
@@ -740,15 +671,14 @@ impl World {
         let written = match action % 16 {
             0 | 1 => state.load(clock, name, argument).map(Some),
             2 | 3 => state.unload(name).map(Some),
-            4 | 5 => state.set_scale(clock, name, u32::from(argument % 8), ()).map(Some),
-            6 | 7 => {
-                let request = RequestId::from_u128(u128::from(argument));
-                state.add_scale_offset(clock, name, request, i32::from(argument % 5) - 2)
-            }
+            4 | 5 => state.set(clock, object, u32::from(argument)).map(Some),
+            6 => state.remove(&object),
+            7 => state.reencode(object, u32::from(argument)),
             8 => {
-                let object =
-                    RecordKey::Object("drain".into(), format!("n{}", other_node % 2).into());
-                state.set(clock, object, argument).map(Some)
+                let Some(winner) = state.get(&object).map(|record| record.id()) else { return };
+                let is_lost = |record: &Record| *record.key() == object && record.id() != winner;
+                let Some(lost) = state.records().find(|record| is_lost(record)) else { return };
+                state.withdraw(lost.id(), winner)
             }
             9..=11 => return self.store(node),
             12 => {
@@ -863,8 +793,8 @@ proptest! {
         }
         sync_all(&mut world.nodes);
         for name in 0..3 {
-            let first = desired(&world.nodes[0], name);
-            prop_assert!(world.nodes.iter().all(|state| desired(state, name) == first));
+            let first = value(&world.nodes[0], name);
+            prop_assert!(world.nodes.iter().all(|state| value(state, name) == first));
         }
     }
 
@@ -878,7 +808,7 @@ proptest! {
         let mut sender = node(1);
         for name in 0..if part { 12 } else { 3 } {
             load(&mut sender, 1, name);
-            scale(&mut sender, 1, name, 1);
+            set(&mut sender, 1, name, 1);
         }
         let mut changed = encode(&sender.delta(&state.digest(), FRAME).unwrap());
         for (at, value) in flips {

@@ -105,7 +105,6 @@ impl State {
 
         self.store.remove(&removed);
         self.mark_removed_by_peer(|id| pruned.contains(&id.writer));
-        self.remove_orphans(removed.into_iter().collect());
         self.recent.remove_writers(&pruned);
         self.out_of_order.retain(|id, _| !pruned.contains(&id.writer));
     }

@@ -194,9 +194,7 @@ fn component(kind: &EventKind) -> &'static str {
         | K::MemberDown { .. }
         | K::MemberLeft { .. }
         | K::VotersChanged { .. } => "cluster",
-        K::Requested { .. } | K::Rejected { .. } | K::Written { .. } | K::Superseded { .. } => {
-            "requests"
-        }
+        K::Requested { .. } | K::Rejected { .. } | K::Written { .. } => "requests",
         K::ReplicationStarted { .. }
         | K::ArchiveVerified { .. }
         | K::ReplicationFailed { .. }

@@ -11,9 +11,9 @@ use conduct_state::golden::{Golden, Rules};
 
 use super::*;
 use crate::cluster::{
-    AccessToken, ArchivePage, Claim, DesiredScale, Drain, FinishedRollout, InstancePage,
-    LateChanges, NodeReport, ObjectRecord, PendingClaim, Recovery, RemovedVolume, Revocation,
-    Secret, SharedNetwork, Unloads,
+    AccessToken, ArchivePage, Claim, Drain, FinishedRollout, InstancePage, LateChanges, NodeReport,
+    ObjectRecord, PendingClaim, Recovery, RemovedVolume, Revocation, Secret, SharedNetwork,
+    Unloads,
 };
 use crate::features::FEATURES;
 use crate::persistence::{Entry, InstanceRecord, PendingRecovery, RequestRecord, to_disk};
@@ -57,7 +57,6 @@ fn messages_records_and_disk_entries_match_their_golden_bytes() {
     golden.add::<VolumeUses>("volume uses");
 
     golden.add::<LoadedSpec>("record load");
-    golden.add::<DesiredScale>("record scale");
     golden.add::<NodeReport>("record report");
     golden.add::<Unloads>("record unloads");
     golden.add::<InstancePage>("record instances");

@@ -177,16 +177,14 @@ fn an_owner_steps_down_while_a_request_is_unreadable() {
 fn changes_and_their_retries_are_on_hold_while_a_project_is_unreadable() {
     let spec = SpecId::plain(Digest::of(b"plain"));
     let mut driver = Driver::start_as_owner(spec);
-    let scale = Command::Scale { spec, scale: 0, affinity: None };
     let deploy = |id| Command::Set {
         kind: Release::KIND.to_owned(),
         name: format!("shop/{}", RequestId::from_u128(id)),
         value: Some(encode(&(1_u64, 200_u8))),
     };
-    driver.request(3, scale.clone());
     driver.request(4, deploy(4));
 
-    for reply in [driver.request(3, scale), driver.request(5, deploy(5))] {
+    for reply in [driver.request(4, deploy(4)), driver.request(5, deploy(5))] {
         assert_eq!(reply, Some(Reply::OnHold(shop().name)));
     }
     assert!(driver.node.view().projects_on_hold.contains(&shop().name));

@@ -73,7 +73,7 @@ impl Controller for Autoscalers {
 
         let mut previous = take(&mut self.autoscalers);
         let mut decisions = Vec::new();
-        for (&spec, desired) in slots.requested.iter().filter(|(_, desired)| desired.scale > 0) {
+        for (&spec, desired) in slots.desired.iter().filter(|(_, desired)| desired.requested > 0) {
             let Requirements { name, resources, .. } = &*desired.requirements;
             let Some(policy) = self.policies.get(&**name) else { continue };
             // A plain bundle can have the name of a service whose spec was unloaded.
@@ -89,7 +89,7 @@ impl Controller for Autoscalers {
                 .instances()
                 .filter(|(id, assigned)| id.spec == spec && cluster.is_ready(assigned));
             let service = Service {
-                scale: slots.assignment.scale(spec, desired.scale, desired.request),
+                scale: slots.assignment.replica_count(spec, desired.requested),
                 ready: ready.count() as u32,
                 cpu_millis: resources.cpu_millis,
             };
@@ -116,7 +116,7 @@ impl Autoscalers {
     /// Returns a project's services to their replica count once they are no longer autoscaled.
     fn reset_undeclared(&self, slots: &mut Slots) {
         for (spec, entry) in &mut slots.assignment.specs {
-            let Some(desired) = entry.autoscaled.and_then(|_| slots.requested.get(spec)) else {
+            let Some(desired) = entry.autoscaled.and_then(|_| slots.desired.get(spec)) else {
                 continue;
             };
             let requirements = &desired.requirements;

@@ -18,14 +18,14 @@ pub(crate) struct Global;
 
 impl Controller for Global {
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
-        let services = slots.requested.iter().filter(|(_, desired)| is_global(desired));
+        let services = slots.desired.iter().filter(|(_, desired)| is_global(desired));
         // A rollout has exclusive control of its service's scale.
         let settled = services
             .filter(|(_, desired)| !slots.assignment.is_rolling_out(&desired.requirements.name));
         let changes = settled.filter_map(|(&spec, desired)| {
             let scale = scale_of(cluster, spec, desired)?
                 .max(count_occupied_slots(slots, cluster, spec, desired));
-            let from = slots.assignment.scale(spec, desired.scale, desired.request);
+            let from = slots.assignment.replica_count(spec, desired.requested);
             let load =
                 Load { metric: Metric::Nodes, total: u64::from(scale) * 1_000, target: 1_000 };
             (scale != from).then_some((spec, AutoscaleDecision { from, scale, load: Some(load) }))
@@ -38,7 +38,7 @@ impl Controller for Global {
     }
 
     fn waits_for_change(&self, slots: &Slots) -> bool {
-        slots.requested.values().any(is_global)
+        slots.desired.values().any(is_global)
     }
 }
 
@@ -76,7 +76,7 @@ fn count_occupied_slots(
 }
 
 fn is_global(desired: &DesiredSpec) -> bool {
-    desired.scale > 0 && desired.requirements.placement.spread.is_global
+    desired.requested > 0 && desired.requirements.placement.spread.is_global
 }
 
 /// Returns whether `node` should run an instance of the global service. A node that is only

@@ -141,7 +141,7 @@ impl Controller for Monitor {
         let current = deployment.release;
         let mut watches = deployment.watches.clone();
 
-        self.crashed.retain(|id| slots.requested.contains_key(id) && is_down(slots, *id));
+        self.crashed.retain(|id| slots.desired.contains_key(id) && is_down(slots, *id));
         if self.has_outage(slots, cluster) {
             self.last_outage = Some(slots.now);
         }
@@ -248,7 +248,7 @@ impl Monitor {
     }
 
     fn add_traffic(&mut self, slots: &Slots, spec: SpecId, traffic: Traffic) {
-        let desired = slots.requested.get(&spec);
+        let desired = slots.desired.get(&spec);
         let Some(service) = desired.and_then(|desired| desired.requirements.service()) else {
             return;
         };
@@ -408,9 +408,7 @@ fn publish_failure(
 
 /// Returns the services that are not stopped.
 fn started_services(slots: &Slots) -> impl Iterator<Item = SpecId> {
-    let all =
-        slots.requested.iter().filter(|(_, desired)| desired.requirements.service().is_some());
-    all.filter(|(_, desired)| desired.scale > 0).map(|(id, _)| *id)
+    slots.desired.iter().filter(|(_, desired)| desired.is_started_service()).map(|(id, _)| *id)
 }
 
 fn is_down(slots: &Slots, spec: SpecId) -> bool {

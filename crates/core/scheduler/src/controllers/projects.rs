@@ -12,7 +12,7 @@
 //! The new secret versions become the current ones only when the deployment has finished, so the
 //! instances that it has not replaced yet keep the old values, even if they restart.
 //!
-//! All progress, including the replica counts, is stored in the [`Deployment`] part of the
+//! All progress is stored in the [`Deployment`] part of the
 //! assignment. If another node takes over the project, it resumes from there, and the previous node
 //! can no longer change anything.
 
@@ -175,7 +175,7 @@ impl Controller for Projects {
         if self.quorum_read.is_none()
             && (self.requests.has_history
                 || slots.assignment.deployment.is_some()
-                || slots.requested.values().any(|desired| desired.requirements.service().is_some()))
+                || slots.desired.values().any(|desired| desired.requirements.service().is_some()))
         {
             self.quorum_read = Some(QuorumRead::After(slots.next_version, None));
             slots.has_changed = true;
@@ -296,14 +296,10 @@ impl Projects {
     /// same state that the unfinished one would have rolled back to.
     fn start_deployment(&mut self, slots: &mut Slots, id: ReleaseId) {
         let supersedes = slots.assignment.is_applying();
-        let mut deployment = slots.assignment.deployment.take().unwrap_or(Deployment::new(id));
-        // A project that was restored from a backup runs without having been deployed here.
-        deployment.has_served |= slots.recorded.iter().any(|(spec, recorded)| {
-            let planned = deployment.specs.get(spec);
-            recorded.scale > 0
-                && recorded.requirements.service().is_some()
-                && !recorded.requirements.lifecycle.is_one_off
-                && planned.is_none_or(|planned| !planned.overrides_record(recorded.request))
+        let mut deployment = slots.assignment.deployment.take().unwrap_or_else(|| Deployment {
+            // A project that was restored from a backup runs without having been deployed here.
+            has_served: slots.desired.values().any(DesiredSpec::is_started_service),
+            ..Deployment::new(id)
         });
         let release = &self.requests.releases[&id];
         if deployment.release != id {
@@ -321,21 +317,20 @@ impl Projects {
         deployment.commits_secrets = false;
         deployment.stop_timeouts.clone_from(&release.stop_timeouts);
         if !supersedes {
-            deployment.specs.retain(|spec, _| slots.requested.contains_key(spec));
+            deployment.specs.retain(|spec, _| slots.desired.contains_key(spec));
             deployment.previous_replicas =
-                crate::identity::with_volumes(&slots.requested, &slots.assignment);
+                crate::identity::with_volumes(&slots.desired, &slots.assignment);
         }
 
-        for (spec, desired) in &slots.requested {
+        for (spec, desired) in &slots.desired {
             let is_named = desired.requirements.service().is_some_and(|service| {
                 release.services.contains_key(service) || release.removed.contains(service)
             }) || desired.requirements.lifecycle.is_one_off
                 && release.kind.is_down();
             let is_known = deployment.specs.contains_key(spec);
-            if is_known && !supersedes || !is_known && is_named && desired.scale > 0 {
+            if is_known && !supersedes || !is_known && is_named && desired.requested > 0 {
                 let job = deployment.specs.get(spec).and_then(|planned| planned.job);
-                let planned = PlannedSpec::new(desired, slots.recorded[spec].request);
-                deployment.specs.insert(*spec, PlannedSpec { job, ..planned });
+                deployment.specs.insert(*spec, PlannedSpec { job, ..PlannedSpec::new(desired) });
             }
         }
 
@@ -470,7 +465,7 @@ impl Projects {
     ) -> Result<bool, DeploymentFailure> {
         let is_down = self.current_request(slots).is_some_and(|release| release.kind.is_down());
         while let Some((spec, job)) = slots.assignment.awaited_job() {
-            let Some(desired) = slots.requested.get(&spec) else { return Ok(true) };
+            let Some(desired) = slots.desired.get(&spec) else { return Ok(true) };
             let service = desired.requirements.service();
             let goal = goals.iter().find(|goal| Some(goal.service.as_str()) == service);
             let now = slots.now;
@@ -506,9 +501,9 @@ impl Projects {
         // Start numbered replicas that are down first, because the rollouts of the other replicas
         // wait for them.
         unblocked.sort_by_key(|goal| {
-            let own = &slots.requested[&goal.spec].requirements;
+            let own = &slots.desired[&goal.spec].requirements;
             let mut specs =
-                slots.requested.iter().filter(|(_, desired)| desired.requirements.name == own.name);
+                slots.desired.iter().filter(|(_, desired)| desired.requirements.name == own.name);
             own.placement.spread.is_numbered
                 && specs.any(|(id, _)| count_ready(slots, cluster, *id) > 0)
         });
@@ -614,7 +609,7 @@ impl Projects {
 
         for goal in waiting.clone() {
             let is_resized =
-                only_scales && goal.sets_scale && slots.requested[&goal.spec].scale > 0;
+                only_scales && goal.sets_scale && slots.desired[&goal.spec].requested > 0;
             if goal.is_stopped || is_resized {
                 if !needed_until_stopped.contains(&goal.service) {
                     unblocked.push(goal);
@@ -622,7 +617,7 @@ impl Projects {
                 continue;
             }
 
-            let desired = &slots.requested[&goal.spec];
+            let desired = &slots.desired[&goal.spec];
             let runs_once = goal.is_job || desired.requirements.lifecycle.runs_once();
             let head_start = if runs_once { JOB_HEAD_START_DELAY } else { HEAD_START_DELAY };
             let has_started = |other: &Goal| {
@@ -636,7 +631,7 @@ impl Projects {
             };
             // There is no benefit in starting early while an old spec is still serving.
             let serves = |other: &DesiredSpec| {
-                other.scale > 0 && other.requirements.service() == Some(&goal.service)
+                other.requested > 0 && other.requirements.service() == Some(&goal.service)
             };
 
             let needed = goals.iter().filter(|other| desired.depends_on.contains(&other.service));
@@ -644,7 +639,7 @@ impl Projects {
             if unready.peek().is_none() {
                 unblocked.push(goal);
             } else if !self.early_starts.contains_key(&goal.spec)
-                && (goal.is_job || !slots.requested.values().any(serves))
+                && (goal.is_job || !slots.desired.values().any(serves))
                 && unready.all(has_started)
             {
                 self.early_starts.insert(goal.spec, false);
@@ -672,7 +667,7 @@ impl Projects {
         previous.sort_by_key(|(_, planned)| planned.previous_scale);
         for (&spec, planned) in previous {
             let Some(service) =
-                slots.requested.get(&spec).and_then(|desired| desired.requirements.service())
+                slots.desired.get(&spec).and_then(|desired| desired.requirements.service())
             else {
                 continue;
             };
@@ -735,7 +730,7 @@ impl Projects {
                     recreate: entry.recreate,
                     plan: entry.plan.clone(),
                 };
-                if !slots.requested.contains_key(&entry.spec) {
+                if !slots.desired.contains_key(&entry.spec) {
                     return Err(goal.failure(ServiceFailure::Rollout(RolloutFailure::Unloaded)));
                 }
                 goals.insert(service, goal);
@@ -759,7 +754,7 @@ impl Projects {
             return Ok(());
         }
 
-        let desired = &slots.requested[&spec];
+        let desired = &slots.desired[&spec];
         let deadline = self.deadline(slots);
         let assigned = slots.assignment.specs.get(&spec);
         if let Some(assigned) = assigned.filter(|entry| has_failed(entry, desired)) {
@@ -767,7 +762,7 @@ impl Projects {
         }
 
         let ready = if goal.is_job { 0 } else { count_ready(slots, cluster, spec) };
-        let scale = slots.assignment.scale(spec, desired.scale, desired.request);
+        let scale = slots.assignment.replica_count(spec, desired.requested);
         let is_ready = ready + count_completed(slots, spec) >= scale;
         let lacks_capacity =
             assigned.is_some_and(|entry| entry.missing > 0) && !is_any_stopping(slots);
@@ -813,25 +808,12 @@ impl Projects {
         let spec = goal.spec;
         let now = slots.now;
         let deadline = self.deadline(slots);
-        let deployment = slots
-            .assignment
-            .deployment
-            .as_ref()
-            .filter(|deployment| deployment.stage == DeploymentStage::Applying);
-        let is_changed = |planned: &PlannedSpec| {
-            planned.is_restarted || goal.is_requested && planned.previous_scale == 0
-        };
-        let needs_check = !goal.is_job
-            && goal.scale > 0
-            && deployment
-                .and_then(|deployment| deployment.specs.get(&spec))
-                .is_some_and(is_changed);
-        if !needs_check {
+        if !is_updated_service(slots, goal) {
             return Ok(true);
         }
         let Some(assigned) = slots.assignment.specs.get(&spec) else { return Ok(true) };
 
-        let desired = &slots.requested[&spec];
+        let desired = &slots.desired[&spec];
         if assigned.has_given_up
             || desired.requirements.lifecycle.runs_once() && has_failed(assigned, desired)
         {
@@ -881,7 +863,7 @@ impl Projects {
         let specs: Vec<SpecId> = deployment_mut(slots).specs.keys().copied().collect();
 
         for spec in specs {
-            let Some(desired) = slots.requested.get(&spec).filter(|desired| desired.scale > 0)
+            let Some(desired) = slots.desired.get(&spec).filter(|desired| desired.requested > 0)
             else {
                 continue;
             };
@@ -912,11 +894,10 @@ impl Projects {
         self.set_stage(slots, DeploymentStage::Ended(result));
     }
 
-    /// Removes the replica counts left by earlier deployments once they no longer apply. If the
-    /// project then has neither replica counts nor deployment history, removes its deployment state
-    /// entirely.
+    /// Forgets the specs that no longer run. If the project then has neither services nor a history,
+    /// removes its deployment state entirely.
     fn prune_project(&self, slots: &mut Slots) {
-        let Slots { assignment, recorded, .. } = slots;
+        let Slots { assignment, desired, .. } = slots;
         let Some(deployment) = assignment
             .deployment
             .as_mut()
@@ -928,19 +909,14 @@ impl Projects {
         if !self.requests.releases.contains_key(&deployment.release) {
             deployment.specs.values_mut().for_each(|planned| planned.secrets_release = None);
         }
-        deployment.specs.retain(|spec, planned| {
-            recorded.get(spec).is_some_and(|desired| {
-                planned.overrides_record(desired.request)
-                    && (planned.scale > 0 || desired.scale > 0)
-            })
-        });
+        deployment.specs.retain(|spec, _| desired.get(spec).is_some_and(|own| own.requested > 0));
         if deployment.specs.is_empty() && !self.requests.has_history {
             assignment.deployment = None;
         }
     }
 
     fn secrets_for(&self, slots: &Slots, spec: SpecId) -> TargetSecrets {
-        let desired = &slots.requested[&spec];
+        let desired = &slots.desired[&spec];
         let forward = slots
             .assignment
             .deployment
@@ -1010,7 +986,7 @@ impl Goal {
 
 /// Returns a mutable reference to a loaded spec's deployment state, creating the entry if needed.
 fn planned_mut(slots: &mut Slots, spec: SpecId) -> &mut PlannedSpec {
-    let new = PlannedSpec::new(&slots.requested[&spec], slots.recorded[&spec].request);
+    let new = PlannedSpec::new(&slots.desired[&spec]);
     deployment_mut(slots).specs.entry(spec).or_insert(new)
 }
 
@@ -1029,18 +1005,22 @@ fn next_id(slots: &mut Slots) -> RequestId {
     RequestId::from_u128(u128::from_be_bytes(*digest.as_bytes().first_chunk().expect("32 bytes")))
 }
 
-/// Sets a spec's replica count. As with manual scaling, this resets the restart backoff and reruns
-/// completed instances.
+/// Sets a spec's count, after recording the one to which a rollback returns.
 fn set_scale(slots: &mut Slots, spec: SpecId, scale: u32) {
-    let Some(based_on) = slots.recorded.get(&spec).map(|desired| desired.request) else {
-        return;
-    };
-    let request = next_id(slots).as_u128() as u64;
-    let planned = planned_mut(slots, spec);
-    planned.scale = scale;
-    planned.based_on = based_on;
-    planned.request = request;
-    slots.set_desired(slots.recorded.clone());
+    if slots.desired.contains_key(&spec) {
+        planned_mut(slots, spec);
+        slots.set_scale(spec, scale, None);
+    }
+}
+
+/// Returns whether the deployment has started or restarted a long-running service.
+fn is_updated_service(slots: &Slots, goal: &Goal) -> bool {
+    let Some(deployment) = &slots.assignment.deployment else { return false };
+    let Some(planned) = deployment.specs.get(&goal.spec) else { return false };
+    deployment.stage == DeploymentStage::Applying
+        && !goal.is_job
+        && goal.scale > 0
+        && (planned.is_restarted || goal.is_requested && planned.previous_scale == 0)
 }
 
 fn count_ready(slots: &Slots, cluster: &ClusterView, spec: SpecId) -> u32 {
@@ -1067,7 +1047,10 @@ fn count_completed(slots: &Slots, spec: SpecId) -> u32 {
 }
 
 fn has_completed(slots: &Slots, spec: SpecId) -> bool {
-    slots.requested.get(&spec).is_some_and(|desired| count_completed(slots, spec) >= desired.scale)
+    slots
+        .desired
+        .get(&spec)
+        .is_some_and(|desired| count_completed(slots, spec) >= desired.requested)
 }
 
 fn has_failed(assigned: &SpecAssignment, desired: &DesiredSpec) -> bool {
@@ -1082,15 +1065,15 @@ fn has_failed(assigned: &SpecAssignment, desired: &DesiredSpec) -> bool {
 
 /// Returns why no node can run the missing instances of `spec`.
 fn placement_failure(slots: &Slots, cluster: &ClusterView, spec: SpecId) -> ServiceFailure {
-    let lost = slots.requested[&spec].requirements.volumes.local.iter().find_map(|volume| {
+    let lost = slots.desired[&spec].requirements.volumes.local.iter().find_map(|volume| {
         let node = slots.assignment.volumes.get(&volume.name)?.current.as_ref()?.node;
         cluster
             .is_gone(&node)
             .then(|| ServiceFailure::VolumeNodeDown { volume: volume.name.clone(), node })
     });
     let used = slots.assignment.instances().find_map(|(id, _)| {
-        let job = &slots.requested.get(&id.spec)?.requirements;
-        let volume = job.conflicting_volume(&slots.requested[&spec].requirements)?;
+        let job = &slots.desired.get(&id.spec)?.requirements;
+        let volume = job.conflicting_volume(&slots.desired[&spec].requirements)?;
         job.lifecycle.is_one_off.then_some(volume)
     });
     lost.or(used.cloned().map(ServiceFailure::VolumeUsedByJob))
@@ -1125,7 +1108,7 @@ fn dependencies_of_stopping<'s>(slots: &'s Slots, goals: &[Goal]) -> SortedSet<&
         goals.iter().filter(|goal| goal.is_stopped).filter(has_instances).collect();
     let mut needed = SortedSet::new();
     while let Some(goal) = pending.pop() {
-        for name in slots.requested[&goal.spec].depends_on.iter() {
+        for name in slots.desired[&goal.spec].depends_on.iter() {
             if needed.insert(name) {
                 pending.extend(goals.iter().find(|other| other.service == *name));
             }
@@ -1139,9 +1122,8 @@ fn is_any_stopping(slots: &Slots) -> bool {
     let specs = slots.assignment.deployment.iter().flat_map(|deployment| deployment.specs.keys());
     specs.chain(slots.assignment.active_runs().map(|run| &run.job)).any(|spec| {
         let Some(assigned) = slots.assignment.specs.get(spec) else { return false };
-        let scale = slots.requested.get(spec);
-        let scale = scale
-            .map_or(0, |desired| slots.assignment.scale(*spec, desired.scale, desired.request));
+        let requested = slots.desired.get(spec).map_or(0, |desired| desired.requested);
+        let scale = slots.assignment.replica_count(*spec, requested);
         let is_rolling = slots.assignment.active_rollouts().any(|rollout| rollout.new == *spec);
         let counted =
             assigned.instances().filter(|instance| instance.counts_toward_scale()).count();
@@ -1159,10 +1141,9 @@ fn check_volume_conflicts(slots: &Slots, goals: &[Goal]) -> Result<(), Deploymen
     };
 
     for kept in goals.iter().filter(|goal| !goal.is_requested && !goal.is_job).filter(is_running) {
-        let running = &slots.requested[&kept.spec].requirements;
+        let running = &slots.desired[&kept.spec].requirements;
         for goal in goals.iter().filter(|goal| goal.is_requested) {
-            if let Some(volume) =
-                slots.requested[&goal.spec].requirements.conflicting_volume(running)
+            if let Some(volume) = slots.desired[&goal.spec].requirements.conflicting_volume(running)
                 && count_completed(slots, goal.spec) < goal.scale
             {
                 let cause = ServiceFailure::VolumeInUse {
@@ -1182,7 +1163,7 @@ fn must_wait_for_step(slots: &Slots, service: &Requirements, needs_rollout: bool
     // Services that are kept on different nodes back each other up, like the members of a database
     // cluster, so only one of them is replaced at a time.
     let is_peer = |step: &DeploymentStep| {
-        let other = slots.requested.get(&step.request.new);
+        let other = slots.desired.get(&step.request.new);
         other.is_some_and(|other| other.requirements.has_anti_affinity_with(service))
     };
     steps().any(|step| step.request.service == *service.name)
@@ -1221,7 +1202,7 @@ fn choose_update(
         return Update::Replace(old);
     }
 
-    let desired = &slots.requested[&goal.spec];
+    let desired = &slots.desired[&goal.spec];
     let is_serving = ready(&goal.spec) > 0;
     let is_starting = slots.assignment.specs.get(&goal.spec).is_some_and(|entry| {
         entry.instances().any(AssignedInstance::counts_toward_scale) && !has_failed(entry, desired)
@@ -1231,22 +1212,24 @@ fn choose_update(
     match (is_restart_due, is_serving || is_starting) {
         (true, true) => Update::Restart { is_in_place: goal.recreate.is_none() },
         (true, false) => Update::Rerun,
-        (false, _) if is_serving && has_old_secrets => Update::Restart { is_in_place: false },
+        (false, true) if has_old_secrets => Update::Restart { is_in_place: false },
         (false, _) => Update::Nothing,
     }
 }
 
 /// Returns the other specs of a service that have a scale.
 fn other_versions(slots: &Slots, goal: &Goal) -> Vec<SpecId> {
-    let others = slots.requested.iter().filter(|(id, other)| {
-        **id != goal.spec && other.scale > 0 && other.requirements.service() == Some(&goal.service)
+    let others = slots.desired.iter().filter(|(id, other)| {
+        **id != goal.spec
+            && other.requested > 0
+            && other.requirements.service() == Some(&goal.service)
     });
     others.map(|(id, _)| *id).collect()
 }
 
 /// Returns whether the target spec needs a new scale, which also retries its failed instances.
 fn needs_scale(slots: &Slots, cluster: &ClusterView, goal: &Goal) -> bool {
-    let desired = &slots.requested[&goal.spec];
+    let desired = &slots.desired[&goal.spec];
     let is_final = |entry: &SpecAssignment| {
         entry.has_given_up
             || desired.requirements.lifecycle.runs_once()
@@ -1256,7 +1239,7 @@ fn needs_scale(slots: &Slots, cluster: &ClusterView, goal: &Goal) -> bool {
     let has_failed = goal.is_requested
         && assigned.is_some_and(|entry| has_failed(entry, desired) && is_final(entry));
 
-    let deployed = DeployedService { spec: goal.spec, scale: desired.scale, has_failed };
+    let deployed = DeployedService { spec: goal.spec, scale: desired.requested, has_failed };
     let count =
         ReplicaCount::new(goal.scale, desired.requirements.placement.spread.is_global, false);
     let target = TargetService { spec: goal.spec, count, has_new_policies: false };
@@ -1267,7 +1250,7 @@ fn needs_scale(slots: &Slots, cluster: &ClusterView, goal: &Goal) -> bool {
 /// replicas while another is missing would cost the group its majority.
 fn is_peer_starting(slots: &Slots, own: &Requirements) -> bool {
     own.placement.spread.is_numbered
-        && slots.requested.iter().any(|(id, other)| {
+        && slots.desired.iter().any(|(id, other)| {
             other.requirements.name != own.name
                 && other.requirements.placement.spread.group == own.placement.spread.group
                 && progress(slots, *id) == Progress::Starting
@@ -1277,7 +1260,7 @@ fn is_peer_starting(slots: &Slots, own: &Requirements) -> bool {
 /// Returns whether an earlier run of a job has yet to exit.
 fn would_overlap(slots: &Slots, job: &Goal) -> bool {
     slots.assignment.instances().any(|(id, assigned)| {
-        let service = slots.requested.get(&id.spec).and_then(|other| other.requirements.service());
+        let service = slots.desired.get(&id.spec).and_then(|other| other.requirements.service());
         service == Some(&job.service) && (id.spec != job.spec || assigned.is_stopping())
     })
 }
@@ -1287,7 +1270,7 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets
     let spec = goal.spec;
     let planned = *planned_mut(slots, spec);
     let update = choose_update(slots, cluster, goal, &planned, secrets);
-    let requirements = &slots.requested[&spec].requirements;
+    let requirements = &slots.desired[&spec].requirements;
     let needs_rollout = matches!(update, Update::Replace(_) | Update::Restart { .. });
     if must_wait_for_step(slots, requirements, needs_rollout)
         || needs_rollout && is_peer_starting(slots, requirements)
@@ -1317,7 +1300,10 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets
     switch_secrets(slots, spec, secrets);
 
     let progress = match update {
-        Update::Replace(old) => start_step(slots, goal, old, false),
+        Update::Replace(old) => {
+            planned_mut(slots, old);
+            start_step(slots, goal, old, false)
+        }
         Update::Restart { is_in_place } => start_step(slots, goal, spec, is_in_place),
         // A deployment does not wait for the runs of a cron job.
         _ if goal.scale == 0 => Progress::Done,
@@ -1358,9 +1344,9 @@ fn free_volumes_for_pre_start(slots: &mut Slots, step: &Goal) {
         return;
     }
 
-    let needs = &slots.requested[&step.spec].requirements;
-    let holders = slots.requested.iter().filter(|(_, other)| {
-        other.scale > 0
+    let needs = &slots.desired[&step.spec].requirements;
+    let holders = slots.desired.iter().filter(|(_, other)| {
+        other.requested > 0
             && other.requirements.service() == Some(service)
             && needs.conflicting_volume(&other.requirements).is_some()
     });
@@ -1372,8 +1358,8 @@ fn free_volumes_for_pre_start(slots: &mut Slots, step: &Goal) {
 /// Asks the rollout controller to replace the spec `old` with the target spec. For a restart, both
 /// are the same spec. A restart in place stops each container, and then starts it again.
 fn start_step(slots: &mut Slots, goal: &Goal, old: SpecId, is_in_place: bool) -> Progress {
-    let before = &slots.requested[&old];
-    let new = &slots.requested[&goal.spec];
+    let before = &slots.desired[&old];
+    let new = &slots.desired[&goal.spec];
     let mut plan = goal.plan.clone();
     if is_in_place
         || !(before.requirements.lifecycle.can_overlap && new.requirements.lifecycle.can_overlap)
@@ -1394,7 +1380,7 @@ fn start_step(slots: &mut Slots, goal: &Goal, old: SpecId, is_in_place: bool) ->
         };
     }
 
-    let is_autoscaled = slots.assignment.autoscaled(old, before.request).is_some();
+    let is_autoscaled = slots.assignment.autoscaled(old).is_some();
     let request = RolloutRequest {
         service: new.requirements.name.to_string(),
         old: Some(old),
@@ -1433,29 +1419,20 @@ fn finish_step(slots: &mut Slots, step: &DeploymentStep) -> Result<(), Deploymen
         return Ok(());
     };
 
-    let old = step.request.old.filter(|old| *old != step.request.new);
     let new = step.request.new;
     let stored = deployment_mut(slots).steps.iter_mut().find(|stored| stored.id == step.id);
     stored.expect("the step belongs to the project").result = Some(result.clone());
-    let Some(desired) = slots.requested.get(&new).cloned() else { return Ok(()) };
-    if let (RolloutResult::Succeeded, Some(old)) = (&result, old) {
-        let request = slots.requested.get(&old).map(|desired| desired.request);
-        let autoscaled = request.and_then(|request| slots.assignment.autoscaled(old, request));
-        set_scale(slots, old, 0);
-        set_scale(slots, new, step.scale);
-        slots.spec_mut(new).autoscaled = autoscaled;
-    }
-
+    let Some(desired) = slots.desired.get(&new).cloned() else { return Ok(()) };
     let is_forward = deployment_mut(slots).stage == DeploymentStage::Applying;
     let planned = planned_mut(slots, new);
     if result != RolloutResult::Succeeded {
         planned.restart = 0;
+        // Some instances may have the secrets of the failed attempt, and others the earlier ones.
+        planned.secrets = 0;
     }
     match result {
         RolloutResult::RolledBack(failure) if planned.progress == Progress::Replacing => {
-            // Any instance may have picked up the secrets of the failed attempt.
             planned.progress = Progress::Waiting;
-            planned.secrets = 0;
             if is_forward && !step.is_aborted {
                 let name = desired.requirements.service().unwrap_or_default().to_owned();
                 let cause = Box::new(ServiceFailure::Rollout(failure));
@@ -1484,7 +1461,7 @@ fn stop_removed_services(slots: &mut Slots, goals: &[Goal], are_done: bool) -> b
         slots.assignment.specs.get(spec).is_some_and(|entry| entry.instances().next().is_some())
     };
     let leftovers: Vec<(SpecId, &DesiredSpec)> = specs
-        .filter_map(|spec| Some((spec, slots.requested.get(spec)?)))
+        .filter_map(|spec| Some((spec, slots.desired.get(spec)?)))
         .filter(|(_, desired)| {
             !goals.iter().any(|goal| desired.requirements.service() == Some(&goal.service))
         })
@@ -1499,7 +1476,7 @@ fn stop_removed_services(slots: &mut Slots, goals: &[Goal], are_done: bool) -> b
             .any(|(_, other)| other.depends_on.iter().any(|dependency| dependency == name))
     };
     let has_conflict = |DesiredSpec { requirements: old, .. }: &DesiredSpec| {
-        goals.iter().filter_map(|goal| slots.requested.get(&goal.spec)).any(|new| {
+        goals.iter().filter_map(|goal| slots.desired.get(&goal.spec)).any(|new| {
             let new = &new.requirements;
             old.conflicting_volume(new).is_some()
                 || !old.lifecycle.can_overlap
@@ -1508,7 +1485,7 @@ fn stop_removed_services(slots: &mut Slots, goals: &[Goal], are_done: bool) -> b
         })
     };
 
-    let running = leftovers.iter().filter(|(_, desired)| desired.scale > 0);
+    let running = leftovers.iter().filter(|(_, desired)| desired.requested > 0);
     let next = running
         .clone()
         .filter(|(_, desired)| has_conflict(desired) || are_done && !has_dependents(desired));

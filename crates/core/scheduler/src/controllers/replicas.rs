@@ -517,6 +517,7 @@ fn new_instance<'a>(
     NewInstance {
         slot,
         requirements: &desired.requirements,
+        is_surging: desired.is_surging,
         affinity: desired.affinity,
         volume_node: volume_access::node_of(cluster, &slots.assignment, &desired.requirements),
         target: restart_node(&slots.assignment, slot.spec)
@@ -771,8 +772,7 @@ impl Tally {
                 (
                     duplicates.contains(&number),
                     assigned.phase == Phase::Pending,
-                    !cluster.may_be_serving(assigned),
-                    !cluster.is_ready(assigned),
+                    cluster.instance_status(assigned),
                     node.map(|node| !is_suitable(cluster, node, &new)),
                     replaced.get(&number),
                     number,

@@ -7,7 +7,6 @@
 //! restore, and another node can resume the rollout from the assignment alone.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 
 use conduct_model::{
     InstanceId, NodeKey, RequestId, RolloutPlan, SortedMap, SpecId, Strategy, Time, TimeSpan,
@@ -17,9 +16,9 @@ use conduct_model::{
 use super::global;
 use super::interface::{Controller, Effect, Notification};
 use crate::assignment::{
-    AssignedInstance, Assignment, Cause, Deployment, DesiredSpec, DesiredState, Outcome, Phase,
-    Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, SlotId, SpecAssignment,
-    Stage, StopReason, Termination, Version,
+    AssignedInstance, Assignment, Cause, Deployment, DesiredState, Outcome, Phase, Rollout,
+    RolloutFailure, RolloutRequest, RolloutResult, SlotId, SpecAssignment, Stage, StopReason,
+    Termination, Version,
 };
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
@@ -135,8 +134,36 @@ impl Rollout {
                 let missing = self.min_available().min(requested).saturating_sub(old.ready);
                 (requested.min(headroom(new)), new.running.min(missing))
             }
-            Stage::Ended(RolloutResult::Succeeded) => (0, self.scale),
             Stage::Ended(_) => (requested, 0),
+        }
+    }
+
+    /// Moves on to the next stage if this one is over. `stable` counts the new instances that have
+    /// stayed ready, `is_complete` says whether those are enough, and `is_due` whether a timed stage
+    /// has ended.
+    fn advance_stage(&mut self, stable: u32, is_complete: bool, is_due: bool) {
+        match self.stage {
+            Stage::Rolling if !self.is_paused => {
+                self.replaced = self.replaced.max(stable);
+                if is_complete {
+                    self.stage = Stage::Monitoring;
+                } else if self.plan.pause_after.take_if(|count| *count <= self.replaced).is_some() {
+                    self.is_paused = true;
+                }
+            }
+            _ if !is_due => {}
+            Stage::Canary { step } => {
+                self.stage = Stage::Canary { step: step.saturating_add(1) };
+                if self.new_percent().is_none() {
+                    self.is_paused = self.plan.pause_after.take_if(|count| *count == 0).is_some();
+                    self.stage =
+                        if self.is_paused { Stage::Canary { step } } else { Stage::Rolling };
+                }
+            }
+            Stage::Standby if self.plan.pause_after.take().is_some() => self.is_paused = true,
+            Stage::Standby => self.stage = Stage::Monitoring,
+            Stage::Monitoring => self.stage = Stage::Ended(RolloutResult::Succeeded),
+            Stage::Rolling | Stage::RollingBack(_) | Stage::Ended(_) => {}
         }
     }
 
@@ -152,10 +179,8 @@ impl Rollout {
             let is_rolling = self.stage == Stage::Rolling && !self.is_paused;
             if is_rolling && let Some(spec) = desired.get_mut(&self.new) {
                 let surge = self.plan.max_surge.min(old_counts.total);
-                let max_per_node = spec.requirements.max_per_node.saturating_add(surge.min(1));
                 spec.scale = spec.scale.saturating_add(surge);
-                spec.requirements =
-                    Arc::new(Requirements { max_per_node, ..(*spec.requirements).clone() });
+                spec.is_surging = surge > 0;
             }
             return;
         }
@@ -212,33 +237,27 @@ impl Controller for Rollouts {
     /// Advances the rollouts and computes the effective scales.
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
         self.sync_project_steps(&slots.assignment);
-        let scale = |spec: &SpecId, entry: &DesiredSpec| {
-            slots.assignment.scale(*spec, entry.scale, entry.request)
+        let counts = |desired: &DesiredState| {
+            Vec::from_iter(
+                desired.values().map(|spec| (spec.scale, spec.affinity, spec.is_surging)),
+            )
         };
-        let has_rollout = !slots.assignment.rollouts.is_empty() || !self.requests.is_empty();
-        let mut pairs = slots.requested.iter().zip(slots.desired.values());
-        if !has_rollout && pairs.all(|((spec, entry), desired)| scale(spec, entry) == desired.scale)
-        {
-            return;
-        }
-
-        let mut requested = slots.requested.clone();
-        requested.iter_mut().for_each(|(spec, entry)| entry.scale = scale(spec, entry));
+        let before = counts(&slots.desired);
+        slots.assignment.apply_scales(&mut slots.desired);
         if slots.skipped.is_empty() {
-            self.advance_all(slots, cluster, &requested);
+            self.advance_all(slots, cluster);
         }
 
-        let rollouts = &mut slots.assignment.rollouts;
+        let Slots { assignment, desired, .. } = slots;
+        let rollouts = &mut assignment.rollouts;
         let last = rollouts.last().map(|rollout| rollout.id);
         rollouts.retain(|rollout| self.is_active(rollout) || Some(rollout.id) == last);
         self.trackers.retain(|id, _| rollouts.iter().any(|rollout| rollout.id == *id));
 
-        let mut desired = requested;
-        for rollout in slots.assignment.rollouts.iter().filter(|rollout| self.is_active(rollout)) {
-            rollout.apply_scales(cluster, &slots.assignment, &mut desired);
+        for rollout in assignment.active_rollouts() {
+            rollout.apply_scales(cluster, assignment, desired);
         }
-        slots.replan |= desired != slots.desired;
-        slots.desired = desired;
+        slots.replan |= counts(&slots.desired) != before;
     }
 
     fn handle_termination(
@@ -272,7 +291,7 @@ impl Controller for Rollouts {
         {
             return Vec::new();
         }
-        let results = self.pending_results(&slots.desired, &slots.assignment);
+        let results = self.pending_results(&slots.assignment);
         self.results_written_at = (!results.is_empty()).then_some(slots.now);
         results.into_iter().map(Effect::EndRollout).collect()
     }
@@ -301,18 +320,13 @@ impl Controller for Rollouts {
 
 impl Rollouts {
     /// Advances the rollouts in progress, and starts the pending ones that can start.
-    fn advance_all(
-        &mut self,
-        slots: &mut Slots,
-        cluster: &mut ClusterView,
-        requested: &DesiredState,
-    ) {
+    fn advance_all(&mut self, slots: &mut Slots, cluster: &ClusterView) {
         let active = slots.assignment.rollouts.iter().filter(|rollout| self.is_active(rollout));
         for rollout in active.cloned().collect::<Vec<_>>() {
-            self.advance(slots, cluster, requested, rollout);
+            self.advance(slots, cluster, rollout);
         }
-        while let Some(rollout) = self.start_next(slots, cluster, requested) {
-            self.advance(slots, cluster, requested, rollout);
+        while let Some(rollout) = self.start_next(slots, cluster) {
+            self.advance(slots, cluster, rollout);
         }
     }
 
@@ -339,40 +353,32 @@ impl Rollouts {
         self.trackers.entry(id).or_default()
     }
 
-    fn advance(
-        &mut self,
-        slots: &mut Slots,
-        cluster: &ClusterView,
-        requested: &DesiredState,
-        mut rollout: Rollout,
-    ) {
+    fn advance(&mut self, slots: &mut Slots, cluster: &ClusterView, mut rollout: Rollout) {
+        let was_finished = rollout.is_finished();
         let command = self.requests.get(&rollout.id).and_then(|(_, command)| *command);
         let tracker = self.tracker(rollout.id);
         tracker.command = command;
-        tracker.advance(slots.now, cluster, requested, &slots.assignment, &mut rollout);
+        tracker.advance(slots.now, cluster, &slots.desired, &slots.assignment, &mut rollout);
 
         let stops = restart_stops(cluster, &slots.assignment, &rollout);
-        self.set_rollout(slots, rollout);
+        self.set_rollout(slots, rollout.clone());
+        if !was_finished && rollout.stage == Stage::Ended(RolloutResult::Succeeded) {
+            transfer_scale(slots, &rollout);
+        }
         for id in stops {
             slots.stop(id, StopReason::Restarted);
         }
     }
 
-    /// Returns whether the rollout still controls the replica counts. This is true until the
-    /// rollout has finished and its result is recorded.
+    /// Returns whether the rollout is unfinished, or its result has yet to be recorded.
     fn is_active(&self, rollout: &Rollout) -> bool {
         !rollout.is_finished() || self.requests.contains_key(&rollout.id)
     }
 
     /// Creates the next rollout that can start. The steps of a deployment run in parallel, and all
     /// other rollouts one at a time.
-    fn start_next(
-        &self,
-        slots: &Slots,
-        cluster: &ClusterView,
-        requested: &DesiredState,
-    ) -> Option<Rollout> {
-        let assignment = &slots.assignment;
+    fn start_next(&self, slots: &Slots, cluster: &ClusterView) -> Option<Rollout> {
+        let Slots { assignment, desired: requested, .. } = slots;
         let is_busy = assignment.is_applying()
             || assignment.rollouts.iter().any(|rollout| self.is_active(rollout))
             || cluster.updates_paused_until(slots.now, assignment).is_some();
@@ -422,10 +428,10 @@ impl Rollouts {
             is_paused: false,
             since: slots.highest_since,
             commands: 0,
-            requests: [0; 2],
+            revisions: [None; 2],
             earlier,
         };
-        rollout.requests = scale_requests(&rollout, requested);
+        rollout.revisions = scale_revisions(&rollout, assignment);
         if rollout.stage == Stage::Rolling {
             rollout.plan.strategy = Strategy::Rolling;
             rollout.plan.pause_after.take_if(|count| *count == 0);
@@ -437,7 +443,7 @@ impl Rollouts {
     }
 
     /// Returns the rollout results to record once a quorum has persisted the assignment.
-    fn pending_results(&self, desired: &DesiredState, assignment: &Assignment) -> Vec<RolloutEnd> {
+    fn pending_results(&self, assignment: &Assignment) -> Vec<RolloutEnd> {
         let end =
             |(id, (request, command)): (&RequestId, &(RolloutRequest, Option<RolloutCommand>))| {
                 let is_aborted =
@@ -446,11 +452,7 @@ impl Rollouts {
                 // With no previous rollout, the request can only be waiting for a deployment.
                 let Some(rollout) = assignment.rollouts.last() else {
                     let has_ended = is_aborted && !request.is_step && assignment.is_applying();
-                    return has_ended.then(|| RolloutEnd {
-                        id: *id,
-                        scales: Vec::new(),
-                        result: aborted,
-                    });
+                    return has_ended.then(|| RolloutEnd { id: *id, result: aborted });
                 };
 
                 let result = match &rollout.stage {
@@ -463,14 +465,7 @@ impl Rollouts {
                     _ => RolloutResult::Rejected { running: rollout.id },
                 };
 
-                if result != RolloutResult::Succeeded || rollout.is_restart() {
-                    return Some(RolloutEnd { id: *id, scales: Vec::new(), result });
-                }
-
-                let changed = [Some(rollout.new), rollout.old].into_iter().flatten();
-                let scales = changed
-                    .filter_map(|spec| desired.get(&spec).map(|to| (spec, to.scale, to.affinity)));
-                Some(RolloutEnd { id: *id, scales: scales.collect(), result })
+                Some(RolloutEnd { id: *id, result })
             };
         self.requests.iter().filter_map(end).collect()
     }
@@ -489,10 +484,8 @@ impl Rollouts {
         slots.has_changed = true;
         self.last_decision = slots.next_version.sequence;
         // Reset the backoff in case this spec has failed before.
-        if before.is_none()
-            && let Some(new) = slots.requested.get(&rollout.new)
-        {
-            slots.reset_spec(rollout.new, new.request);
+        if before.is_none() && slots.desired.contains_key(&rollout.new) {
+            slots.reset_spec(rollout.new);
         }
 
         let progress = |state: &Rollout| (state.stage.clone(), state.replaced, state.is_paused);
@@ -618,7 +611,7 @@ impl RolloutTracker {
         self.complete_at = is_complete.then_some(self.complete_at.unwrap_or(now));
         let is_due = self.stage_end(rollout).is_some_and(|at| at <= now);
 
-        let failure = if scale_requests(rollout, requested) != rollout.requests {
+        let failure = if scale_revisions(rollout, assignment) != rollout.revisions {
             Some(RolloutFailure::ScaleChanged)
         } else if !requested.contains_key(&rollout.new) && idle >= LOAD_TIMEOUT {
             Some(RolloutFailure::Unloaded)
@@ -631,35 +624,7 @@ impl RolloutTracker {
             return rollout.fail(failure);
         }
 
-        match rollout.stage {
-            Stage::Rolling if !rollout.is_paused => {
-                rollout.replaced = rollout.replaced.max(stable);
-                if is_complete {
-                    rollout.stage = Stage::Monitoring;
-                } else if rollout
-                    .plan
-                    .pause_after
-                    .take_if(|count| *count <= rollout.replaced)
-                    .is_some()
-                {
-                    rollout.is_paused = true;
-                }
-            }
-            _ if !is_due => {}
-            Stage::Canary { step } => {
-                rollout.stage = Stage::Canary { step: step.saturating_add(1) };
-                if rollout.new_percent().is_none() {
-                    rollout.is_paused =
-                        rollout.plan.pause_after.take_if(|count| *count == 0).is_some();
-                    rollout.stage =
-                        if rollout.is_paused { Stage::Canary { step } } else { Stage::Rolling };
-                }
-            }
-            Stage::Standby if rollout.plan.pause_after.take().is_some() => rollout.is_paused = true,
-            Stage::Standby => rollout.stage = Stage::Monitoring,
-            Stage::Monitoring => rollout.stage = Stage::Ended(RolloutResult::Succeeded),
-            Stage::Rolling | Stage::RollingBack(_) | Stage::Ended(_) => {}
-        }
+        rollout.advance_stage(stable, is_complete, is_due);
     }
 
     fn apply_command(&self, rollout: &mut Rollout) {
@@ -791,11 +756,31 @@ fn count_on(assignment: &Assignment, spec: SpecId, node: NodeKey) -> usize {
         .count()
 }
 
-/// Returns the ID of the latest scale request for the old spec and for the new one. Used to detect
-/// that the service was scaled during the rollout.
-fn scale_requests(rollout: &Rollout, requested: &DesiredState) -> [u64; 2] {
-    [rollout.old, Some(rollout.new)]
-        .map(|spec| spec.and_then(|spec| requested.get(&spec)).map_or(0, |desired| desired.request))
+fn scale_revisions(rollout: &Rollout, assignment: &Assignment) -> [Option<u64>; 2] {
+    [rollout.old, Some(rollout.new)].map(|spec| Some(assignment.specs.get(&spec?)?.scale?.revision))
+}
+
+/// Gives the count, the affinity and the autoscaler's decision of the old spec to the new one, after
+/// a rollout has succeeded.
+fn transfer_scale(slots: &mut Slots, rollout: &Rollout) {
+    let Some(new) = slots.desired.get(&rollout.new) else { return };
+    if rollout.is_restart() {
+        return;
+    }
+
+    let steps = slots.assignment.deployment.as_ref().map_or(&[][..], |state| &state.steps);
+    let step = steps.iter().find(|step| step.id == rollout.id);
+    let count = step.map_or(rollout.scale.max(new.requested), |step| step.scale);
+    let old = rollout.old.and_then(|old| slots.desired.get(&old));
+    let affinity = new.affinity.or(old.and_then(|old| old.affinity));
+    let autoscaled = rollout.old.and_then(|old| slots.assignment.autoscaled(old));
+
+    if let Some(old) = rollout.old {
+        slots.set_scale(old, 0, None);
+    }
+    slots.set_scale(rollout.new, count, affinity);
+    slots.spec_mut(rollout.new).autoscaled = autoscaled;
+    slots.assignment.apply_scales(&mut slots.desired);
 }
 
 /// Returns a failure if the new spec's error rate or latency is unacceptable. Problems that also

@@ -28,7 +28,7 @@ impl Controller for Schedules {
     fn notify(&mut self, slots: &mut Slots, notice: &Notification<'_>) {
         if let Notification::Due { schedule: name, at, is_late } = *notice
             && let Some(schedule) = self.0.get(name)
-            && slots.requested.contains_key(&schedule.job)
+            && slots.desired.contains_key(&schedule.job)
         {
             let runs = slots.assignment.schedules.entry(name.to_owned()).or_default();
             if let Some(run) = runs.handle_due(schedule, at, is_late) {
@@ -42,14 +42,14 @@ impl Controller for Schedules {
         let mut changed = Vec::new();
         let mut stops = Vec::new();
         for (name, schedule) in
-            self.0.iter().filter(|(_, schedule)| slots.requested.contains_key(&schedule.job))
+            self.0.iter().filter(|(_, schedule)| slots.desired.contains_key(&schedule.job))
         {
             let runs = slots.assignment.schedules.entry(name.clone()).or_default();
             changed.extend(runs.handle_trigger(schedule).map(|run| (name.clone(), run)));
         }
 
         let mut histories = take(&mut slots.assignment.schedules);
-        let is_loaded = |job| slots.requested.contains_key(&job) || slots.skipped.contains(&job);
+        let is_loaded = |job| slots.desired.contains_key(&job) || slots.skipped.contains(&job);
         // Keep the history of a removed schedule for as long as its jobs are loaded.
         histories.retain(|name, history| {
             self.0.contains_key(name) || history.runs.iter().any(|run| is_loaded(run.job))

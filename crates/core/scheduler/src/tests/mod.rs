@@ -17,7 +17,7 @@ use conduct_model::{
     VersionedProject,
 };
 
-use crate::assignment::{DesiredSpec, DesiredState, Epoch, Requirements, Version};
+use crate::assignment::{DesiredSpec, DesiredState, Epoch, LoadId, Requirements, Version};
 use crate::cluster_view::{ClusterView, Offer, RoleMatching};
 
 const MIB: u64 = 1 << 20;
@@ -70,7 +70,9 @@ impl TestSpec {
             requirements: Arc::new(self.requirements.clone()),
             scale,
             affinity: None,
-            request: 1,
+            loads: vec![LoadId { writer: 1, version: 1 }],
+            requested: scale,
+            is_surging: false,
             secrets: Vec::new(),
         }
     }
@@ -79,6 +81,16 @@ impl TestSpec {
 fn desired(specs: &[(&TestSpec, u32)]) -> DesiredState {
     let desired = specs.iter().map(|(spec, scale)| (spec.id, spec.desired(*scale)));
     desired.collect::<SortedMap<_, _>>()
+}
+
+/// Loads the specs, and sets each count that differs.
+fn set_desired(slots: &mut crate::slots::Slots, desired: DesiredState) {
+    slots.set_desired(desired.clone());
+    for (spec, wanted) in desired {
+        if slots.desired[&spec].requested != wanted.scale {
+            slots.set_scale(spec, wanted.scale, wanted.affinity);
+        }
+    }
 }
 
 fn project_name(name: &str) -> ProjectName {

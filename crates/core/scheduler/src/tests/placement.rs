@@ -14,6 +14,7 @@ fn new_instance(spec: &TestSpec) -> NewInstance<'_> {
     NewInstance {
         slot: SlotId { spec: spec.id, number: 0 },
         requirements: &spec.requirements,
+        is_surging: false,
         affinity: None,
         volume_node: None,
         target: None,

@@ -85,7 +85,7 @@ impl Owner {
     }
 
     fn set_desired(&mut self, desired: DesiredState) {
-        self.reconciler.set_desired(self.now, desired);
+        set_desired(self.reconciler.slots_mut(self.now), desired);
         self.reconcile();
     }
 
@@ -361,9 +361,8 @@ fn crash_loop_is_retried_every_five_minutes_or_on_a_new_scale_request() {
     owner.terminate_next(Cause::Exited(1), false);
     assert_eq!(owner.find(Phase::HoldsGate), None);
 
-    let mut again = desired(&[(&web, 1)]);
-    again.get_mut(&web.id).unwrap().request = 2;
-    owner.set_desired(again);
+    owner.reconciler.slots_mut(owner.now).set_scale(web.id, 1, None);
+    owner.reconcile();
     assert!(owner.find(Phase::HoldsGate).is_some());
 }
 
@@ -377,9 +376,8 @@ fn completed_instance_reruns_only_on_a_new_scale_request() {
     owner.advance(TimeSpan::secs(600));
     assert_eq!(owner.find(Phase::HoldsGate), None);
 
-    let mut again = desired(&[(&web, 1)]);
-    again.get_mut(&web.id).unwrap().request = 2;
-    owner.set_desired(again);
+    owner.reconciler.slots_mut(owner.now).set_scale(web.id, 1, None);
+    owner.reconcile();
     assert!(owner.find(Phase::HoldsGate).is_some());
 }
 
@@ -393,12 +391,12 @@ fn new_secret_resets_failed_starts_but_reruns_no_completed_instance() {
         state
     };
     let mut slots = Slots::new(Time::ZERO, 1, project_name("shop"), version(0).epoch, None);
-    slots.set_desired(with_secret(1));
+    set_desired(&mut slots, with_secret(1));
     let entry = slots.spec_mut(web.id);
     entry.slots.insert(0, Slot { content: SlotContent::Completed, early_exits: 0 });
     entry.failed_starts = 1;
 
-    slots.set_desired(with_secret(2));
+    set_desired(&mut slots, with_secret(2));
     let entry = &slots.assignment.specs[&web.id];
     assert_eq!((entry.failed_starts, entry.slots.len()), (0, 1));
 }
@@ -449,21 +447,43 @@ fn start_timeout_releases_the_gate_even_if_the_node_is_unreachable() {
 #[test]
 fn unplaceable_specs_do_not_overflow_the_assignment() {
     let mut owner = Owner::new();
-    let mut specs: Vec<TestSpec> = (0..2_000).map(|n| TestSpec::new(&format!("b{n}"))).collect();
+    let mut specs: Vec<TestSpec> = (0..600).map(|n| TestSpec::new(&format!("b{n}"))).collect();
     for spec in &mut specs {
         spec.requirements.resources.memory_bytes = 1 << 50;
     }
 
-    owner.set_desired(specs.iter().map(|spec| (spec.id, spec.desired(1))).collect());
+    let slots = owner.reconciler.slots_mut(owner.now);
+    slots.set_desired(specs.iter().map(|spec| (spec.id, spec.desired(0))).collect());
+    for spec in &specs {
+        if slots.assignment.has_space_for(spec.id) {
+            slots.set_scale(spec.id, 1, None);
+        }
+    }
+    owner.reconcile();
     let unplaced = |owner: &Owner| {
         let events = owner.events.iter();
         events.filter(|(_, decision)| matches!(decision, Decision::Unplaced { .. })).count()
     };
 
-    assert_eq!(owner.reconciler.assignment().specs.len(), Assignment::SLOTS_MAX / 2);
-    assert_eq!(unplaced(&owner), 2_000, "every spec is reported");
+    let accepted = owner.reconciler.assignment().specs.len();
+    assert_eq!(accepted, Assignment::SLOTS_MAX / 2 - 1);
+    assert_eq!(unplaced(&owner), accepted, "every spec is reported");
     owner.reconcile();
-    assert_eq!(unplaced(&owner), 2_000, "no spec is reported twice");
+    assert_eq!(unplaced(&owner), accepted, "no spec is reported twice");
+}
+
+#[test]
+fn a_new_owner_keeps_the_count_of_a_spec_whose_load_has_not_arrived() {
+    let web = TestSpec::new("web");
+    let mut owner = Owner::new();
+    owner.set_desired(desired(&[(&web, 2)]));
+    owner.confirm();
+
+    owner.change_owner(DesiredState::new());
+    owner.advance(TimeSpan::secs(60));
+    let slots = owner.reconciler.slots_mut(owner.now);
+    slots.set_desired(desired(&[(&web, 0)]));
+    assert_eq!(slots.desired[&web.id].scale, 2);
 }
 
 #[test]

@@ -141,10 +141,7 @@ impl AcknowledgedIsDurable {
         let is_persisted = match operation.request {
             Request::Load => is_loaded,
             Request::Unload => !is_loaded,
-            Request::Scale(scale) => {
-                let known = state.scale(operation.spec).map(|known| known.desired);
-                is_loaded && known == Some(scale)
-            }
+            Request::Scale(scale) => world.stored_scale(&state, operation.spec) == Some(scale),
             _ => true,
         };
 

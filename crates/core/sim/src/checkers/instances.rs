@@ -48,8 +48,8 @@ impl Checker for ExclusiveWithinScale {
                 let (spec, _) = world.history.manually_scaled().find(|(id, spec)| {
                     Some(**id) == event.spec && must_not_overlap(&spec.descriptor)
                 })?;
-                // The owner may not have seen the latest request yet.
-                let known = world.node(node)?.state().scale(*spec).map_or(0, |scale| scale.desired);
+                // A fault may have erased the latest request.
+                let known = world.stored_scale(world.node(node)?.state(), *spec).unwrap_or(0);
                 let requested = world.history.scales(*spec, world.now, SimTime::ZERO).highest();
                 self.placed.insert(event.instance?, (world.now, known.max(requested)));
                 None

@@ -122,6 +122,10 @@ impl AllOrNothing {
         let deployment = view.deployments.get(&project_name())?;
         let DeploymentStage::Ended(result) = &deployment.stage else { return None };
         let submitted = &world.history.releases;
+        let assigned = &view.assignments.get(&project_name())?.specs;
+        let counts =
+            deployment.specs.keys().filter_map(|id| Some((id, assigned.get(id)?.scale?.count)));
+        let counts = Vec::from_iter(counts.filter(|(_, count)| *count > 0));
         let position = |id: RequestId| submitted.iter().position(|(request, _)| *request == id);
         // A failed scale, stop, start or restart is not rolled back. It leaves the replica counts
         // open, but never changes what a service runs.
@@ -152,9 +156,9 @@ impl AllOrNothing {
             DeploymentResult::Failed(_)
                 if self.is_first(world, view, deployment.release.number) =>
             {
-                let scaled = deployment.specs.iter().filter(|(_, planned)| planned.scale > 0);
-                let mut services = scaled
-                    .map(|(spec_id, _)| &world.history.specs[spec_id])
+                let mut services = counts
+                    .iter()
+                    .map(|(spec_id, _)| &world.history.specs[*spec_id])
                     .filter(|spec| spec.behavior.exits.is_none());
                 let mut names = SortedSet::new();
                 let duplicate =
@@ -169,13 +173,6 @@ impl AllOrNothing {
             }
         };
 
-        let mut running: SortedMap<&str, Vec<(SpecId, u32)>> = SortedMap::new();
-        for (spec_id, planned) in deployment.specs.iter().filter(|(_, planned)| planned.scale > 0) {
-            let service = world.history.specs[spec_id].descriptor.service()?;
-            running.entry(service).or_default().push((*spec_id, planned.scale));
-        }
-
-        let version = view.objects.version::<Secret>(&secret().to_string());
         // A scale request from a client overrides the project's scale.
         let is_scaled_by_client = |spec_id| {
             let mut operations =
@@ -184,6 +181,13 @@ impl AllOrNothing {
                 matches!(operation.request, Request::Scale(_) | Request::Offset(_))
             })
         };
+        let mut running: SortedMap<&str, Vec<(SpecId, u32)>> = SortedMap::new();
+        for &(spec_id, count) in counts.iter().filter(|(id, _)| !is_scaled_by_client(**id)) {
+            let service = world.history.specs[spec_id].descriptor.service()?;
+            running.entry(service).or_default().push((*spec_id, count));
+        }
+
+        let version = view.objects.version::<Secret>(&secret().to_string());
         let is_fully_applied = |release: &Option<&Release>| {
             let services = || release.iter().flat_map(|release| &release.services);
             let is_operation = release.is_some_and(|release| release.kind.is_operation());

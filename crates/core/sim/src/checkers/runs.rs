@@ -63,7 +63,6 @@ const REQUIRED: &[(&str, u64)] = &[
     ("owning", 1_000),
     ("declined", 1),
     ("crashLoop", 10),
-    ("superseded", 1),
     ("surplus", 10),
     ("votersChanged", 10),
     ("archiveLost", 1),

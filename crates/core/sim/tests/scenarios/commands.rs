@@ -44,7 +44,6 @@ fn concurrent_scale_requests_converge_on_one_winner() {
 
         let scales = scales(&sim, web);
         assert!(scales == [Some(2); 3] || scales == [Some(5); 3], "{scales:?}");
-        assert!(!sim.events("superseded").is_empty(), "the losing request must be reported");
     }
 }
 
@@ -116,6 +115,44 @@ fn concurrent_offsets_both_apply() {
     assert!(offsets.iter().all(|offset| sim.wait_for(*offset) == Outcome::Ok));
     sim.run(secs(2));
     assert_eq!(scales(&sim, web), [Some(3); 3]);
+}
+
+#[test]
+fn offsets_apply_once_whenever_the_owner_fails() {
+    for step in 0..30 {
+        let mut sim = Sim::with_seed(step).start();
+        let web = sim.load(new_spec("web").per_node(8));
+        let owner = *sim.events("owning").last().expect("the bundle runs");
+        let client = (owner + 1) % 3;
+        let offsets = [(); 5].map(|()| sim.request(client, web, Request::Offset(1)));
+        sim.run(millis(step));
+        sim.power_off(owner);
+
+        assert!(offsets.iter().all(|offset| sim.wait_for(*offset) == Outcome::Ok), "{step}");
+        assert_eq!(sim.desired_scale(client, web), Some(6), "{step}");
+    }
+}
+
+#[test]
+fn a_count_survives_more_loads_but_not_an_unload() {
+    let mut sim = Sim::with_seed(5).start();
+    let job = sim.add_spec(new_spec("job"));
+    sim.ok(0, job, Request::Load);
+    for node in 0..3 {
+        sim.ok(node, job, Request::Drain(node));
+    }
+    sim.ok(0, job, Request::Scale(2));
+    for round in 0..40 {
+        sim.ok(round % 3, job, Request::Load);
+    }
+    sim.run(secs(2));
+    assert_eq!(scales(&sim, job), [Some(2); 3]);
+
+    sim.ok(1, job, Request::Unload);
+    sim.ok(1, job, Request::Load);
+    assert_eq!(sim.desired_scale(1, job), None);
+    sim.run(secs(2));
+    assert_eq!(scales(&sim, job), [None; 3]);
 }
 
 #[test]

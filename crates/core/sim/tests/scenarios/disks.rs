@@ -94,10 +94,11 @@ fn stale_backup_does_not_resurrect_specs() {
 fn request_falls_back_to_next_voter_when_disk_stalls() {
     let mut sim = Sim::with_seed(11).start();
     let web = sim.load(new_spec("web"));
-    for node in [1, 2] {
+    let owner = *sim.events("owning").last().expect("the bundle runs");
+    for node in sim.others(&[owner]) {
         let until = sim.now + secs(4);
         sim.set_disk_fault(node, DiskFault::Stalled(until));
-        let scale = sim.request(0, web, Request::Scale(1));
+        let scale = sim.request(owner, web, Request::Scale(1));
         sim.until(secs(3), "an acknowledgment", |world| {
             world.history.get(scale).outcome == Outcome::Ok
         });

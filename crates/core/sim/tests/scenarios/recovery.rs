@@ -105,8 +105,8 @@ fn missed_changes_are_merged_and_listed_when_lost_node_returns() {
         sim.until_ready(mail, 1, secs(30));
         let mut expected = vec![
             ("mail: load".to_owned(), LateOutcome::Merged),
-            ("mail: scale to 1".to_owned(), LateOutcome::Merged),
-            ("web: scale to 3".to_owned(), LateOutcome::Overridden),
+            ("mail: run 1 instance".to_owned(), LateOutcome::Merged),
+            ("web: run 3 instances".to_owned(), LateOutcome::Overridden),
         ];
         sim.run(secs(2));
         assert_eq!(late_changes(&sim, survivors[0]), expected, "seed {seed}");
@@ -147,14 +147,17 @@ fn lost_voters_step_down_on_first_contact_with_survivor() {
             let epoch = |node| world.view(node).expect("the daemon is running").voters_epoch;
             epoch(0) > 1_000 && epoch(1) > 1_000
         });
-        wait_until_settled(&mut sim, &[(db, 1), (web, 2)]);
+        wait_until_settled(&mut sim, &[(db, 1), (web, 1)]);
         assert_eq!(sim.instances_on(&[2], db), recovered, "seed {seed}\n{}", sim.timeline());
         assert_eq!(
             sim.view(2).expect("the daemon is running").uid,
             uid,
             "the survivor was never declared down"
         );
-        assert_eq!(late_changes(&sim, 2), [("web: scale to 2".to_owned(), LateOutcome::Merged)]);
+        assert_eq!(
+            late_changes(&sim, 2),
+            [("web: run 2 instances".to_owned(), LateOutcome::Overridden)]
+        );
     }
 }
 
@@ -199,11 +202,11 @@ fn recovery_survives_restart_and_late_node_lists_its_changes() {
     sim.run(secs(5));
     let late = late_changes(&sim, 2);
     assert!(
-        matches!(&late[..], [(description, _)] if description == "web: scale to 3"),
+        matches!(&late[..], [(description, _)] if description == "web: run 3 instances"),
         "{late:?}"
     );
-    let scale = if late[0].1 == LateOutcome::Dropped { 1 } else { 3 };
-    assert_eq!(sim.desired_scale(2, web), Some(scale));
+    assert_ne!(late[0].1, LateOutcome::Merged);
+    assert_eq!(sim.desired_scale(2, web), Some(1));
 }
 
 #[test]

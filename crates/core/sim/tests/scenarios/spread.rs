@@ -50,8 +50,8 @@ fn replicas_stay_spread_across_100_starts_and_100_rollouts() {
         });
         sim.command(0, command);
         sim.until(secs(60), "the end of the rollout", |world| {
-            let scale = world.node(0).and_then(|node| node.state().scale(old));
-            scale.is_some_and(|scale| scale.desired == 0) && world.running_of(old).next().is_none()
+            let scale = world.node(0).and_then(|node| world.stored_scale(node.state(), old));
+            scale == Some(0) && world.running_of(old).next().is_none()
         });
         assert_eq!(counts(&sim, new), [1, 1, 1], "{round}");
     }

@@ -24,8 +24,8 @@ fn headers_packets_and_disk_entries_match_golden_bytes() {
     let clock = ClockReading::Own(WallTime::from_millis(7));
     let web = SpecId::plain(Sha::of(b"web"));
     let _ = state.load(clock, web, "load").unwrap();
-    let _ = state.set_scale(clock, web, 3, "scale").unwrap();
-    let _ = state.add_scale_offset(clock, web, RequestId::from_u128(5), 2).unwrap();
+    let _ = state.set(clock, object_key(1), 3).unwrap();
+    let _ = state.set(clock, object_key(1), 4).unwrap();
     let _ = state.mark_stored(state.version());
     golden.add_fixed("disk", &encode(&state.snapshot()));
     // Nodes compare these hashes.

@@ -31,7 +31,7 @@ use crate::codec::{decode_any_version, encode};
 
 /// Prefix of the byte strings in generated test values. It makes the same 32 bytes valid both as an
 /// encoded record and as a digest, so one value works for either kind of field.
-const RECORD_HEADER: [u8; 10] = [1, 1, 1, 3, 0, 1, 1, 2, 0, 0];
+const RECORD_HEADER: [u8; 8] = [1, 1, 1, 3, 0, 1, 1, 0];
 
 /// Overrides the generated values of individual fields in golden tests. An override applies to
 /// every field whose path ends with a given suffix, such as `.since.`.
