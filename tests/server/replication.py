@@ -1072,7 +1072,8 @@ def changes(primary, replica, third):
     deploy()
     conduct("volume snapshot replicas/redis")
     deploy(copies=1)
-    until("its replica is gone", lambda: len(glob.glob("/n?/state/volumes/replicas/postgres/*")) == 1)
+    kept = lambda: 1 + len(volumes()["postgres"]["otherCopies"])
+    until("its replica is gone", lambda: len(glob.glob("/n?/state/volumes/replicas/postgres/*")) == kept())
     wait_for_writes()
     deploy()
 
