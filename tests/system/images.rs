@@ -178,7 +178,8 @@ fn without_root_a_container_has_a_writable_layer_a_volume_and_a_health_command()
     node.start(&["conduct.isolation.read-only-paths=[]".to_owned()]);
     eventually("the node is ready", || node.ready());
 
-    let command = r#"[sh, "-c", "echo >> /etc/passwd && touch /data/a /done; sleep 1000"]"#;
+    let command =
+        r#"[sh, "-c", "echo >> /etc/passwd && cp /proc/mounts /data && touch /done; sleep 1000"]"#;
     let options =
         ["--start-command", command, "--volume", "data=/data", "--health-cmd", "cat /done"];
     let id = start(&node, "busybox", &options);
@@ -190,7 +191,9 @@ fn without_root_a_container_has_a_writable_layer_a_volume_and_a_health_command()
     });
 
     let mut copies = fs::read_dir(node.dir().join("volumes/busybox/data")).unwrap();
-    assert!(copies.next().unwrap().unwrap().path().join("data/a").exists());
+    let mounts = fs::read_to_string(copies.next().unwrap().unwrap().path().join("data/mounts"));
+    let mounts = mounts.unwrap();
+    assert!(mounts.contains(" / overlay ") && !mounts.contains("volatile"), "no fsync: {mounts}");
 
     let registry = images::registry();
     crate::oci_runtimes::check_joined_namespaces(&node, &registry.image("busybox"));

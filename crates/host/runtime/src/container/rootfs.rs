@@ -103,8 +103,10 @@ pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io
     // A layer is only usable with the user IDs that wrote it.
     let layer = dir.writable_layers().join(format!("{component}@layer-{}", ids.first));
     let copy = layer.join("copy");
+    let durability = Durability::of(plan);
     if !copy.exists()
-        && let Err(error) = mount_overlay(&image.layers, image.first_id, &layer, &target, ids)
+        && let Err(error) =
+            mount_overlay(&image.layers, image.first_id, &layer, &target, ids, durability)
     {
         // A copy would hide what an earlier instance has written.
         if fs::read_dir(layer.join("upper")).is_ok_and(|mut entries| entries.next().is_some()) {
@@ -323,6 +325,25 @@ pub(super) fn mount_sys(target: &Path, is_writable: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether `fsync` works in a writable layer. If so, its unmount syncs the whole file system.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    Synced,
+    Volatile,
+}
+
+impl Durability {
+    /// A container with data returns to its layer after a power loss. PostgreSQL, for example, would
+    /// then refuse to start if the lock file that it had synced were empty.
+    fn of(plan: &Plan) -> Durability {
+        let has_data = plan.mounts.values().any(|source| {
+            matches!(source, MountSource::Volume { .. } | MountSource::Host { .. })
+                && !source.is_read_only()
+        });
+        if has_data { Durability::Synced } else { Durability::Volatile }
+    }
+}
+
 /// Mounts the layers of `image` at `target` with overlayfs. All layer directories must have the
 /// same parent. `first_id` is the host UID that owns the image's root-owned files.
 fn mount_overlay(
@@ -331,6 +352,7 @@ fn mount_overlay(
     layer: &Path,
     target: &Path,
     ids: IdRange,
+    durability: Durability,
 ) -> io::Result<()> {
     let upper = layer.join("upper");
     let work = layer.join("work");
@@ -359,12 +381,13 @@ fn mount_overlay(
     let upper = File::open(upper)?;
     let work = File::open(work)?;
     let options = format!(
-        // Without `volatile`, every unmount would sync the whole file system. An index would tie the
-        // layer to the inodes of the image, which may be unpacked again before a restart.
-        "lowerdir={},upperdir={},workdir={},index=off,volatile{}",
+        // An index would tie the layer to the inodes of the image, which may be unpacked again before
+        // a restart.
+        "lowerdir={},upperdir={},workdir={},index=off{}{}",
         lower.iter().map(proc_fd_path).collect::<Vec<_>>().join(":"),
         proc_fd_path(&upper),
         proc_fd_path(&work),
+        if durability == Durability::Volatile { ",volatile" } else { "" },
         if ids.count == 1 { ",userxattr" } else { "" }
     );
     mount(Some("overlay"), target, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
@@ -390,7 +413,14 @@ pub(crate) fn test_layers_main(dir: &Path) -> ExitCode {
         }
         enter_mount_namespace()?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-        mount_overlay(&Stack::new([low, high].into_iter()), 0, dir, &target, ids)?;
+        mount_overlay(
+            &Stack::new([low, high].into_iter()),
+            0,
+            dir,
+            &target,
+            ids,
+            Durability::Volatile,
+        )?;
 
         fs::write(target.join("opaque/new"), "")?;
         let whiteouts_work = !target.join("gone").exists() && !target.join("opaque/gone").exists();
