@@ -87,6 +87,13 @@ impl RequestCounts {
     pub fn error_rate(self) -> f64 {
         self.errors as f64 / self.requests.max(1) as f64
     }
+
+    /// Returns whether the error rate is clearly above that of `before`: it has doubled and risen by
+    /// `tolerance` more, or the success rate has halved.
+    pub fn is_worse_than(self, before: RequestCounts, tolerance: f64) -> bool {
+        let before = before.error_rate();
+        self.error_rate() > (2.0 * before + tolerance).min(f64::midpoint(before, 1.0))
+    }
 }
 
 impl Traffic {

@@ -32,6 +32,8 @@ const CRASHES_MAX: u32 = 3;
 const BROKEN_ERRORS_MIN: u64 = 5;
 /// Minimum number of failed requests for any other increase.
 const ERRORS_MIN: u64 = 20;
+/// The fraction of a route's requests that may fail because of a release.
+const ERROR_TOLERANCE: f64 = 0.05;
 /// Significance threshold of the chi-squared test: four standard deviations.
 const CHI_SQUARED_MIN: f64 = 16.0;
 
@@ -490,11 +492,8 @@ fn sum(samples: &[Sample]) -> RequestCounts {
     samples.iter().fold(RequestCounts::default(), |sum, (_, counts)| sum.plus(*counts))
 }
 
-/// Returns whether the error rate has doubled and risen by 5 more points, or the success rate has
-/// halved.
 fn is_elevated(after: RequestCounts, before: RequestCounts) -> bool {
-    let before = before.error_rate();
-    after.error_rate() > (2.0 * before + 0.05).min(f64::midpoint(before, 1.0))
+    after.is_worse_than(before, ERROR_TOLERANCE)
 }
 
 /// Returns whether there are enough requests to rule out chance.

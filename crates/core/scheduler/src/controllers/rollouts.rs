@@ -9,8 +9,8 @@
 use std::cmp::Reverse;
 
 use conduct_model::{
-    InstanceId, NodeKey, RequestId, RolloutPlan, SortedMap, SpecId, Strategy, Time, TimeSpan,
-    Traffic,
+    InstanceId, NodeKey, RequestCounts, RequestId, RolloutPlan, SortedMap, SpecId, Strategy, Time,
+    TimeSpan, Traffic,
 };
 
 use super::global;
@@ -803,11 +803,12 @@ fn check_traffic(
         ERRORS_EARLY
     };
 
-    let failed = |traffic: &Traffic| 10_000 - traffic.success_rate();
+    let counts = |&Traffic { requests, errors, .. }: &Traffic| RequestCounts { requests, errors };
+    let tolerance = f64::from(10_000_u32.saturating_sub(plan.min_success)) / 10_000.0;
     if new.errors >= errors_min
-        && (has_enough || failed(new) > 5_000)
+        && (has_enough || new.success_rate() < 5_000)
         && new.success_rate() < plan.min_success
-        && failed(new) * 2 > failed(old) * 3
+        && counts(new).is_worse_than(counts(old), tolerance)
     {
         let requests = new.requests;
         let success = new.success_rate();
