@@ -56,6 +56,42 @@ services:
 }
 
 #[test]
+fn promotion_copies_images_from_another_cluster() {
+    let staging = Cluster::with(1, WITH_AUTH);
+    let production = Cluster::with(1, WITH_AUTH);
+    let file = |node: &Node, image: &str| {
+        let text = format!(
+            "name: shop
+x-idle: &idle {{image: '{image}', command: [sleep, '9999']}}
+services:
+  web: {{<<: *idle}}
+  proxy: {{<<: *idle, network_mode: 'service:web'}}"
+        );
+        write_compose(node, &text);
+    };
+    file(&staging[0], &staging.push_image("shop/app"));
+    conduct(&staging[0], "up").ok();
+
+    let node = &production[0];
+    file(node, "127.0.0.1:1/app:2");
+    let promote = "up --images-from staging/shop";
+    assert!(conduct(node, promote).stderr.contains("staging"));
+
+    let credentials = node.dir().join("credentials");
+    fs::write(&credentials, staging[0].credentials().unwrap()).unwrap();
+    let mut login = node.conduct(&["login", "--name", "staging"]);
+    login.env_remove("CONDUCT_TOKEN").env_remove("CONDUCTR_HOST");
+    assert!(login.stdin(fs::File::open(&credentials).unwrap()).output().unwrap().status.success());
+
+    conduct(node, promote).ok();
+    let archive = |node: &Node| {
+        let project = node.json("/v2/projects/shop").unwrap();
+        format!("{:.32}", project["services"][0]["specId"].as_str().unwrap())
+    };
+    assert_eq!(archive(node), archive(&staging[0]));
+}
+
+#[test]
 fn a_secret_is_generated_once_despite_concurrent_requests_and_failed_releases() {
     let cluster = Cluster::start(3);
     let node = &cluster[0];

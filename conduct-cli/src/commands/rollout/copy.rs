@@ -33,7 +33,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if spec.service().is_some() {
         let failure = Failure::new(Exit::Usage, "a Compose service cannot be copied");
         return Err(failure
-            .hint(format_args!("Deploy its project there: conduct up --context {}", args.to))
+            .hint(format_args!(
+                "Promote its project: conduct up --context {} --images-from CONTEXT/{}",
+                args.to, spec.attributes.system
+            ))
             .into());
     }
     let label = format!("{} {}", spec.display_name(), session.id(&spec.bundle_id));

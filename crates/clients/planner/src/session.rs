@@ -309,15 +309,7 @@ impl<'o> Session<'o> {
     /// Switches to the cluster of the named context, overriding any flags and environment
     /// variables.
     pub fn switch_to(&mut self, name: &str) -> Result<(), Failure> {
-        let contexts = self.contexts()?;
-        let context = contexts.get(name).ok_or_else(|| unknown_context(name))?;
-        let nodes =
-            context.hosts.iter().map(|host| context.target(host)).collect::<Result<Vec<_>, _>>();
-        let client = Arc::new(Client::new(
-            nodes.map_err(|error| Failure::new(Exit::Usage, error))?,
-            Limits::default(),
-        ));
-
+        let client = self.context_client(name)?;
         self.cluster = Some(Cluster {
             name: name.to_owned(),
             client,
@@ -328,6 +320,16 @@ impl<'o> Session<'o> {
         self.options.cluster =
             ClusterOptions { context: Some(name.to_owned()), ..ClusterOptions::default() };
         Ok(())
+    }
+
+    pub(crate) fn context_client(&mut self, name: &str) -> Result<Arc<Client>, Failure> {
+        let contexts = self.contexts()?;
+        let context = contexts.get(name).ok_or_else(|| unknown_context(name))?;
+        let nodes = context.hosts.iter().map(|host| context.target(host));
+        let nodes = nodes
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| Failure::new(Exit::Usage, error))?;
+        Ok(Arc::new(Client::new(nodes, Limits::default())))
     }
 
     pub fn client(&mut self) -> Result<Arc<Client>, Failure> {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use conduct_api::{Accepted, Bundle, LAYERS_MISSING, LoadQuery};
 use conduct_bndl::{self as bndl, ConfOptions, Format, Source};
-use conduct_client::{ByteCounter, Upload};
+use conduct_client::{ByteCounter, Client, Upload};
 use conduct_model::Blob;
 
 use crate::archive::{Archive, is_zip, open, pack, pack_source, upload_parts};
@@ -194,9 +194,18 @@ pub async fn download(
     api_path: &str,
     session: &mut Session<'_>,
 ) -> Result<FetchedSource, Error> {
+    download_from(&*session.client()?, bundle, api_path, session).await
+}
+
+pub(crate) async fn download_from(
+    client: &Client,
+    bundle: &Bundle,
+    api_path: &str,
+    session: &Session<'_>,
+) -> Result<FetchedSource, Error> {
     let dir = temporary::directory()?;
     let path = dir.path().join("archive.zip");
-    session.client()?.save_archive(&bundle.bundle_id, api_path, &path).await?;
+    client.save_archive(&bundle.bundle_id, api_path, &path).await?;
     let name = format!("{} {}", bundle.display_name(), session.id(&bundle.bundle_id));
     Ok(FetchedSource {
         temporary: vec![Temporary::Directory(dir)],

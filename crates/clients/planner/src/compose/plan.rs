@@ -29,7 +29,7 @@ use super::files::{
     FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
 };
 use super::mounts::pack_mounts;
-use super::promotion::{extract_image, promote_images};
+use super::promotion::{ImageSource, extract_image, promote_images};
 use super::secrets::{CommandPolicy, run_secret_commands, secrets_to_generate};
 use super::volumes::{
     ExistingVolumes, check_anonymous_volumes, check_replication, check_volumes,
@@ -40,7 +40,7 @@ use crate::errors::Error;
 use crate::retry::retry;
 use crate::session::Session;
 use crate::sources::{FetchedSource, Kind, SourceOptions, Sources};
-use crate::upload::download;
+use crate::upload::{download, download_from};
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -61,7 +61,7 @@ pub struct PlanOptions {
     #[arg(long, conflicts_with = "_build")]
     no_build: bool,
     /// Use exactly the images that the same services run in this project, without building or
-    /// contacting a registry
+    /// contacting a registry. For another cluster, use CONTEXT/PROJECT
     #[arg(long, value_name = "PROJECT", conflicts_with_all = ["_build", "pull", "no_recreate"])]
     images_from: Option<String>,
     /// Whether to run the commands that the Compose files read secrets from. With skip, those
@@ -139,11 +139,15 @@ impl PlanOptions {
         find_external_volumes(&mut files.project, session).await?;
         constrain_to_host_paths(&mut files.project, session).await?;
         check_replication(&mut files.project, session).await?;
-        if let Some(source) = &self.images_from {
-            Box::pin(promote_images(&mut files.project, source, session)).await?;
+        if let Some(source) = self.image_source(session)? {
+            Box::pin(promote_images(&mut files.project, &source, session)).await?;
         }
         Box::pin(run_secret_commands(&mut files, self.secret_commands, session.output)).await?;
         Ok(files)
+    }
+
+    fn image_source(&self, session: &mut Session<'_>) -> Result<Option<ImageSource>, Failure> {
+        self.images_from.as_ref().map(|reference| ImageSource::new(reference, session)).transpose()
     }
 
     pub async fn read(&self, session: &mut Session<'_>) -> Result<LoadedProject, Error> {
@@ -273,6 +277,7 @@ impl<'p> Plan<'p> {
             builder: options.builder.choice,
             no_build: options.no_build,
             pull: options.pull,
+            images_from: options.image_source(session)?,
         };
         fetcher.resolve_images(project, session).await?;
 
@@ -461,9 +466,15 @@ pub(crate) async fn pack_service(
     let builder = env_var("CONDUCT_BUILDER");
     let builder = builder.and_then(|name| clap::ValueEnum::from_str(&name, false).ok());
     let sources = &Sources::new(sources, session)?;
-    let artifact = ArtifactFetcher { project, sources, builder, pull: None, no_build: false }
-        .fetch(service, None, session)
-        .await?;
+    let fetcher = ArtifactFetcher {
+        project,
+        sources,
+        builder,
+        pull: None,
+        no_build: false,
+        images_from: None,
+    };
+    let artifact = fetcher.fetch(service, None, session).await?;
     let (_, configuration) = pack_configuration(project, service, &artifact, session.output)?;
     Ok((artifact.archive, configuration))
 }
@@ -631,6 +642,7 @@ struct ArtifactFetcher<'a> {
     builder: Option<Builder>,
     pull: Option<PullPolicy>,
     no_build: bool,
+    images_from: Option<ImageSource>,
 }
 
 impl ArtifactFetcher<'_> {
@@ -663,8 +675,8 @@ impl ArtifactFetcher<'_> {
         old: Option<&Bundle>,
         session: &mut Session<'_>,
     ) -> Result<Artifact, Error> {
-        if let Some(image) = &service.promoted {
-            return Box::pin(Artifact::from_promoted(service, image, session)).await;
+        if let (Some(image), Some(source)) = (&service.promoted, &self.images_from) {
+            return Box::pin(Artifact::from_promoted(service, image, source, session)).await;
         }
 
         let platform = platform_of(service).map_err(usage_error)?;
@@ -867,10 +879,12 @@ impl Artifact {
     async fn from_promoted(
         service: &Service,
         image: &PromotedImage,
+        source: &ImageSource,
         session: &mut Session<'_>,
     ) -> Result<Artifact, Error> {
-        let source = Bundle { bundle_id: image.bundle.clone(), ..Bundle::default() };
-        let archive = open(download(&source, paths::SPEC_ARCHIVE, session).await?, None)?;
+        let spec = Bundle { bundle_id: image.bundle.clone(), ..Bundle::default() };
+        let fetched = download_from(&source.client, &spec, paths::SPEC_ARCHIVE, session).await?;
+        let archive = open(fetched, None)?.with_origin(source.layer_origin());
         let is_image = archive.file_name.label == IMAGE_COMPONENT;
         if !is_image && matches!(service.origin, Origin::Image(_) | Origin::Build(_)) {
             let message =
@@ -887,7 +901,7 @@ impl Artifact {
         let Some(component) = &image.component else {
             return Ok(Artifact::from_archive(archive, is_image.then_some(tag.as_str()))?);
         };
-        let fetched = extract_image(&archive, component, &tag)
+        let fetched = extract_image(&archive, component, &tag, source.layer_origin())
             .or_fail(Exit::Failed, format_args!("could not read the image of {}", service.name))?;
         Ok(Artifact::new(fetched, Some(&tag), None, session.output)?)
     }

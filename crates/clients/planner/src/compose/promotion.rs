@@ -1,11 +1,13 @@
-//! `--images-from`: deploys the images that another project runs. They are read from that project's
-//! specs, so the cluster checks that the client may access them.
+//! `--images-from`: deploys the images that another project runs, in this cluster or another one.
+//! They are read from that project's specs, so its cluster checks that the client may access them.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use conduct_api::{Bundle, MonitoringState, ReleaseState};
 use conduct_bundle::archive::{self as zip, Limits};
+use conduct_client::Client;
 use conduct_client::registry::MANIFEST_BYTES_MAX;
 use conduct_compose::{IMAGE_COMPONENT, Project, PromotedImage, Service, sidecar_component};
 use conduct_image::ImageJson;
@@ -13,7 +15,7 @@ use serde_json::Value;
 
 use crate::archive::Archive;
 use crate::errors::Error;
-use crate::layers::ThinImage;
+use crate::layers::{Origin, ThinImage};
 use crate::retry::retry;
 use crate::session::Session;
 use crate::sources::FetchedSource;
@@ -22,13 +24,38 @@ use crate::{Exit, Failure};
 /// Maximum number of platforms of one image.
 const PLATFORMS_MAX: usize = 32;
 
-/// Gives each service the image of the service with the same name in the project `source`.
+/// The project whose images are promoted.
+pub(super) struct ImageSource {
+    pub(super) client: Arc<Client>,
+    /// The context of its cluster, if that is another one.
+    context: Option<String>,
+    project: String,
+}
+
+impl ImageSource {
+    /// Resolves `PROJECT` or `CONTEXT/PROJECT`.
+    pub(super) fn new(reference: &str, session: &mut Session<'_>) -> Result<ImageSource, Failure> {
+        let (context, project) = reference.rsplit_once('/').unzip();
+        let client = match context {
+            Some(context) => session.context_client(context)?,
+            None => session.client()?,
+        };
+        let project = project.unwrap_or(reference).to_owned();
+        Ok(ImageSource { client, context: context.map(str::to_owned), project })
+    }
+
+    /// Returns where the target cluster gets the layers from, unless it already has them.
+    pub(super) fn layer_origin(&self) -> Option<Origin> {
+        self.context.is_some().then(|| Origin::OtherCluster(Arc::clone(&self.client)))
+    }
+}
+
+/// Gives each service the image of the service with the same name in another project.
 pub(super) async fn promote_images(
     project: &mut Project,
-    source: &str,
+    ImageSource { client, context, project: source }: &ImageSource,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    let client = session.client()?;
     let deployed = retry(|| client.project_in_scope(source)).await?.ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("there is no project {source} to take images from"))
             .hint(format_args!("If it exists, your token needs: --scope {source}"))
@@ -48,7 +75,10 @@ pub(super) async fn promote_images(
             _ => None,
         };
         if let Some(problem) = problem {
-            let history = session.command_in(source, "history").await;
+            let history = match context {
+                Some(context) => format!("conduct history --context {context} --project {source}"),
+                None => session.command_in(source, "history").await,
+            };
             let message = format!("{subject} {problem}, so its images cannot be promoted");
             return Err(Failure::new(Exit::Rejected, message)
                 .hint(format_args!("Check its status: {history}"))
@@ -59,7 +89,7 @@ pub(super) async fn promote_images(
         }
     }
 
-    let mut specs = session.bundles().await?;
+    let mut specs = retry(|| client.bundles()).await?;
     specs.retain(|spec| deployed.services.iter().any(|service| service.spec_id == spec.bundle_id));
     let promote = |service: &mut Service| -> Result<(), Failure> {
         let image = find_image(&specs, &service.name).ok_or_else(|| {
@@ -102,6 +132,7 @@ pub(super) fn extract_image(
     archive: &Archive,
     component: &str,
     tag: &str,
+    origin: Option<Origin>,
 ) -> anyhow::Result<FetchedSource> {
     let files = zip::Archive::open(File::open(&archive.path)?, Limits::default())?;
     let read = |name: &str| -> anyhow::Result<Vec<u8>> {
@@ -122,6 +153,6 @@ pub(super) fn extract_image(
         variants.push(ImageJson { manifest, config });
     }
 
-    let thin = Some(ThinImage { tag: tag.to_owned(), variants, origin: None });
+    let thin = Some(ThinImage { tag: tag.to_owned(), variants, origin });
     Ok(FetchedSource { thin, ..FetchedSource::file("", component) })
 }
