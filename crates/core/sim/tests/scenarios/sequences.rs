@@ -549,3 +549,10 @@ fn overlapping_commands_end_in_the_state_that_the_model_predicts() {
     assert_eq!(count(Err(())), 0);
     assert!(count(Ok(false)) <= results.len().div_ceil(10), "too many sequences ended early");
 }
+
+#[test]
+fn no_instance_keeps_the_secret_of_a_failed_or_superseded_release() {
+    for seed in [2640, 2778, 2874, 3522, 3885] {
+        assert!(run_sequence(seed));
+    }
+}
