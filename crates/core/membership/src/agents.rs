@@ -27,7 +27,7 @@ impl Membership {
     /// Handles a message from an agent, ignoring anything that agents are not allowed to send. The
     /// match has no wildcard, so each new message type must be classified here.
     pub(crate) fn handle_agent_message(&mut self, from: NodeKey, message: Message) {
-        if from == self.me || !self.may_send() {
+        if from == self.me || !self.may_send() || self.is_departing() {
             return;
         }
 
@@ -68,6 +68,8 @@ impl Membership {
             | Body::Voters(_)
             | Body::Members { .. }
             | Body::IndirectResult { .. }
+            | Body::Departure
+            | Body::DepartureStored { .. }
             | Body::QuorumLost => {}
             _ if !is_current(self) => {}
             Body::Probe { seq, wants_probes, updates } => {

@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 use conduct_model::{NodeKey, Time, TimeSpan};
 
 use crate::members::{Failures, Flaps, GROUPS, MEMBERS_MAX, Member, Missing, OwnVote, Status};
-use crate::membership::{DiskKey, DiskRecord, Effect, Membership, Notice};
+use crate::membership::{Continuation, DiskKey, DiskRecord, Effect, Membership, Notice};
 use crate::messages::{
     Body, Claim, Delivery, GENERATION_JUMP_MAX, INCARNATION_JUMP_MAX, INCARNATION_MAX,
     MemberRecord, RECORDS_MAX, REQUESTED_MEMBERS_MAX, Rejection, ShortKey, State, Update,
@@ -345,13 +345,17 @@ impl Membership {
     }
 
     pub(crate) fn write_member(&mut self, key: &NodeKey) {
+        self.write_member_then(key, None);
+    }
+
+    pub(crate) fn write_member_then(&mut self, key: &NodeKey, then: Option<Continuation>) {
         if let Some(member) = self.members.get(key) {
             let vote = self.failures.get(key).map(|failures| failures.own_vote);
             let record = DiskRecord::Member {
                 record: member.record(),
                 voted_down: vote.is_some_and(|vote| vote != OwnVote::None),
             };
-            self.write(record, None);
+            self.write(record, then);
         }
     }
 

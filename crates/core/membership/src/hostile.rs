@@ -87,6 +87,7 @@ impl Membership {
             Body::YouAreSuspect { incarnation: receiver.incarnation },
             Body::YouAreSuspect { incarnation: receiver.incarnation + 999 },
             Body::DuplicateKey,
+            Body::DepartureStored { generation: receiver.generation.number },
             Body::MembersRequest(vec![member]),
             Body::Compare(self.members.group_hashes()),
             Body::VotersRequest,

@@ -6,17 +6,18 @@
 //! can start in any order.
 
 use std::cmp::Ordering;
+use std::mem::take;
 use std::net::SocketAddr;
 
-use conduct_model::{Generation, NodeKey, SortedSet, TimeSpan, Voters};
+use conduct_model::{Generation, NodeKey, SortedSet, Time, TimeSpan, Voters};
 
 use crate::members::{MEMBERS_MAX, Member, Members, Missing, OwnVote, Status};
 use crate::membership::{
-    Admission, Continuation, DiskRecord, Effect, Membership, Notice, Phase, Quarantine,
-    QuarantineReason, Settings, Timers,
+    Admission, Continuation, Detector, DiskRecord, Effect, Membership, Notice, Phase, Quarantine,
+    QuarantineReason, Quorum, Settings, Timers,
 };
 use crate::messages::{
-    Body, Delivery, GENERATION_JUMP_MAX, GENERATION_MAX, INCARNATION_MAX, JOIN_ORDER_MAX,
+    Body, Delivery, GENERATION_JUMP_MAX, GENERATION_MAX, Header, INCARNATION_MAX, JOIN_ORDER_MAX,
     MemberRecord, Rejection, State, tag,
 };
 use crate::peers::Topic;
@@ -139,7 +140,6 @@ impl Membership {
     }
 
     fn write_generation(&mut self, generation: Generation) {
-        self.detector.probes.clear();
         self.writes.first = self.writes.latest;
         self.phase = Phase::Starting(generation);
         self.write(DiskRecord::Generation(generation.number), Some(Continuation::BeginGeneration));
@@ -177,16 +177,33 @@ impl Membership {
             return self.depart();
         }
 
-        // These votes and acks applied to the previous generation.
-        self.quorum.declared_down_by.clear();
-        self.quorum.clear_contact();
-        self.voters.clear_round_trips();
-        // Peers ignore the probes of a node that is down, which says nothing about their health.
-        for key in self.failures.keys().copied().collect::<Vec<_>>() {
-            self.reset_refutations_without_ack(&key);
-        }
+        self.forget_generation();
         let number = number + 1;
         self.write_generation(Generation { number, nonce });
+    }
+
+    /// Discards what this generation has observed, as a restart would. Only the fields named here
+    /// carry over: counters that must not repeat, and facts about the machine.
+    fn forget_generation(&mut self) {
+        let Detector { last_seq, overload, overloaded_until, .. } = take(&mut self.detector);
+        self.detector = Detector { last_seq, overload, overloaded_until, ..Detector::default() };
+
+        let old = take(&mut self.quorum);
+        self.quorum = Quorum {
+            needs_leases: old.needs_leases,
+            reported_contact: old.reported_contact,
+            quarantine: old.quarantine,
+            last_attempt: old.last_attempt,
+            has_lost_state: old.has_lost_state,
+            ..Quorum::default()
+        };
+        self.restart_quarantine_exit();
+        self.voters.clear_round_trips();
+
+        // Peers ignore the probes of a node that is down, which says nothing about their health.
+        for key in Vec::from_iter(self.failures.keys().copied()) {
+            self.reset_refutations_without_ack(&key);
+        }
     }
 
     fn start_timers(&mut self) {
@@ -230,7 +247,7 @@ impl Membership {
             attempts: attempts.saturating_add(1),
         };
 
-        for sender in std::mem::take(&mut self.admission.senders) {
+        for sender in take(&mut self.admission.senders) {
             self.send_hello(sender);
         }
 
@@ -542,8 +559,10 @@ impl Membership {
     }
 
     pub(crate) fn leave(&mut self) {
-        if self.phase != Phase::Member {
-            return self.terminate();
+        match self.phase {
+            Phase::Member => {}
+            _ if self.must_commit_departure() => return self.effects.push(Effect::DepartureFailed),
+            _ => return self.terminate(),
         }
 
         self.members.update(&self.me, |member| {
@@ -566,7 +585,60 @@ impl Membership {
     pub(crate) fn depart(&mut self) {
         self.members.update(&self.me, |member| member.state = State::Left);
         self.announce_shutdown(State::Left);
-        self.terminate();
+        if !self.must_commit_departure() {
+            return self.terminate();
+        }
+
+        self.quarantine(QuarantineReason::Departing);
+        self.request_departure(self.now + self.timing.leave_timeout);
+    }
+
+    /// Returns whether the cluster would otherwise expect this node to return, and to vote again.
+    fn must_commit_departure(&self) -> bool {
+        self.local_member().is_core && self.voters.is_initialized() && !self.is_only_voter()
+    }
+
+    pub(crate) fn request_departure(&mut self, deadline: Time) {
+        let next_attempt = self.now + self.timing.join_interval;
+        self.phase = Phase::Departing { deadline, next_attempt };
+        for voter in self.other_voters() {
+            if !self.quorum.departure_stored_by.contains(&voter) {
+                self.send(voter, Delivery::Stream, Body::Departure);
+            }
+        }
+    }
+
+    pub(crate) fn store_departure(&mut self, member: NodeKey, header: &Header) {
+        let generation = header.claim.generation;
+        let is_sender = |known: &Member| {
+            known.generation.number == generation && tag(known.generation) == header.tag
+        };
+        if !self.is_member() || !self.members.get(&member).is_some_and(is_sender) {
+            return;
+        }
+
+        self.handle_claim(Some(member), member, header.claim.with(State::Left));
+        if self.members.get(&member).is_some_and(|known| known.state == State::Left) {
+            let confirm = Continuation::ConfirmDeparture { member, generation };
+            self.write_member_then(&member, Some(confirm));
+        }
+    }
+
+    pub(crate) fn handle_departure_response(&mut self, from: NodeKey, body: &Body) {
+        if *body != (Body::DepartureStored { generation: self.generation().number }) {
+            return;
+        }
+        self.quorum.departure_stored_by.insert(from);
+        if self.is_quorum(|voter| self.quorum.departure_stored_by.contains(voter)) {
+            self.terminate();
+        }
+    }
+
+    /// Rejoins under a new generation, because some members may have stored that this one has left.
+    pub(crate) fn cancel_departure(&mut self) {
+        self.effects.push(Effect::DepartureFailed);
+        self.quarantine(QuarantineReason::Starting);
+        self.begin_next_generation();
     }
 
     pub(crate) fn stop(&mut self) {

@@ -174,6 +174,8 @@ pub enum Effect {
     Rejected(Rejection),
     /// This node has left or stopped, and sends no more messages.
     Left,
+    /// No quorum has stored this node's departure, so it remains a member.
+    DepartureFailed,
     Notice(Notice),
     /// Deliver [`Input::Timer`] at this time. Replaces the previous timer.
     Arm(Time),
@@ -189,6 +191,7 @@ pub(crate) enum Continuation {
     SendVoters { epoch: u64 },
     CastDownVote { member: NodeKey, generation: u64 },
     SendBallot(NodeKey, Box<BallotMessage>),
+    ConfirmDeparture { member: NodeKey, generation: u64 },
 }
 
 /// Sequence number of an attempt to leave quarantine.
@@ -211,6 +214,7 @@ pub enum QuarantineReason {
     DeclaredDown,
     /// The cluster rejected the node, for example because another node is using its key.
     NotAdmitted,
+    Departing,
 }
 
 /// A diagnostic event to report to the operator.
@@ -337,6 +341,11 @@ pub(crate) enum Phase {
     Leaving {
         deadline: Time,
     },
+    /// The node has announced that it has left, and waits for a quorum to store that.
+    Departing {
+        deadline: Time,
+        next_attempt: Time,
+    },
     /// The node has stopped, left or been rejected, and sends no more messages.
     Terminated,
 }
@@ -449,6 +458,7 @@ pub(crate) struct Quorum {
     /// final.
     pub(crate) declared_down_by: SortedSet<NodeKey>,
     pub(crate) has_lost_state: bool,
+    pub(crate) departure_stored_by: SortedSet<NodeKey>,
 }
 
 #[derive(Clone, Debug)]
@@ -625,6 +635,10 @@ impl Membership {
 
     pub(crate) fn is_joining(&self) -> bool {
         matches!(self.phase, Phase::Joining { .. })
+    }
+
+    pub(crate) fn is_departing(&self) -> bool {
+        matches!(self.phase, Phase::Departing { .. })
     }
 
     /// Returns whether this node's current generation has been admitted to the cluster.

@@ -239,6 +239,11 @@ pub(crate) enum Body {
     YouLostState {
         generation: u64,
     },
+    /// Asks a voter to store that the sender has left the cluster.
+    Departure,
+    DepartureStored {
+        generation: u64,
+    },
 }
 
 /// Milliseconds since the sender last heard from a quorum of voters. Set only if the sender is a

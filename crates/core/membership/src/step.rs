@@ -86,6 +86,9 @@ impl Membership {
                     self.cast_down_vote(member, generation);
                 }
                 Continuation::SendBallot(to, message) => self.send_synced_response(to, *message),
+                Continuation::ConfirmDeparture { member, generation } => {
+                    self.send(member, Delivery::Stream, Body::DepartureStored { generation });
+                }
             },
             Input::StatePulled { attempt, from } => self.handle_pulled_state(attempt, from),
             Input::StateLost => self.set_state_lost(true),
@@ -115,6 +118,13 @@ impl Membership {
             Phase::Joining { next_attempt, .. } => {
                 if next_attempt <= now {
                     self.request_admission();
+                }
+                return;
+            }
+            Phase::Departing { deadline, .. } if deadline <= now => return self.cancel_departure(),
+            Phase::Departing { deadline, next_attempt } => {
+                if next_attempt <= now {
+                    self.request_departure(deadline);
                 }
                 return;
             }
@@ -165,7 +175,9 @@ impl Membership {
     fn next_timer(&self) -> Time {
         match self.phase {
             Phase::Terminated | Phase::Starting(_) => return Time::NEVER,
-            Phase::Joining { next_attempt, .. } => return next_attempt,
+            Phase::Joining { next_attempt, .. } | Phase::Departing { next_attempt, .. } => {
+                return next_attempt;
+            }
             Phase::Member | Phase::Leaving { .. } => {}
         }
 
@@ -242,6 +254,9 @@ impl Membership {
         }
 
         let Message { header, body } = message;
+        if self.is_departing() {
+            return self.handle_departure_response(from, &body);
+        }
         if self.handle_recovery_gap(from, header.epoch, &body) {
             return;
         }
@@ -274,6 +289,7 @@ impl Membership {
             Body::Members { records, send_back } => {
                 return self.handle_records(from, &records, send_back);
             }
+            Body::Departure => return self.store_departure(from, &header),
             Body::DuplicateKey => return self.emit_notice(Notice::DuplicateKey(self.me)),
             body => body,
         };

@@ -646,4 +646,10 @@ pub enum CommandRejection {
     /// A member does not support a feature that the spec or its project requires.
     #[error("{0}")]
     NodeTooOld(String),
+    #[error(
+        "no majority has recorded that this node leaves, so it remains a member\n\
+         try again once conduct status shows a majority\n\
+         if the cluster is gone, stop the daemon and erase its state directory"
+    )]
+    DepartureUnconfirmed,
 }

@@ -132,6 +132,8 @@ pub enum QuarantineReason {
     Clone,
     /// The node is a voter whose on-disk state was missing, corrupt or stale.
     Forgotten,
+    /// The node is no longer a member, and exits once a quorum has stored that.
+    Left,
 }
 
 impl fmt::Display for QuarantineReason {
@@ -148,6 +150,7 @@ impl fmt::Display for QuarantineReason {
                  to readmit it"
             }
             QuarantineReason::Leaving => "it is leaving",
+            QuarantineReason::Left => "it has left the cluster",
             QuarantineReason::Clone => "its identity is in use elsewhere",
         })
     }

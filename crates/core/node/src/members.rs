@@ -116,6 +116,9 @@ impl Node {
                 Some(_) => {}
                 None => self.exit(ExitReason::Left),
             },
+            MembershipEffect::DepartureFailed => {
+                self.reject_departure(CommandRejection::DepartureUnconfirmed);
+            }
             MembershipEffect::Notice(notice) => shared.publish(match notice {
                 Notice::Paused(span) => EventKind::Paused { span },
                 Notice::DuplicateKey(key) => EventKind::CloneDetected { key },
@@ -218,6 +221,7 @@ impl Node {
             Reason::Paused => QuarantineReason::Paused,
             Reason::DeclaredDown => QuarantineReason::DeclaredDown,
             Reason::NotAdmitted => QuarantineReason::Clone,
+            Reason::Departing => QuarantineReason::Left,
         };
 
         self.quarantine = Some(reason);
@@ -402,8 +406,7 @@ impl Node {
         };
 
         if let Some(obstacle) = find_obstacle(departure, shared, instances.copies(), archives) {
-            shared.reply(departure.client, departure.request, Reply::Rejected(obstacle));
-            return self.cancel_departure();
+            return self.reject_departure(obstacle);
         }
 
         match departure.stage {
@@ -433,8 +436,9 @@ impl Node {
         }
     }
 
-    fn cancel_departure(&mut self) {
-        self.departure = None;
+    fn reject_departure(&mut self, reason: CommandRejection) {
+        let Some(Departure { client, request, .. }) = self.departure.take() else { return };
+        self.shared.reply(client, request, Reply::Rejected(reason));
         self.instances.cancel_shutdown();
         let node = self.shared.me;
         if self.shared.cluster.drain(&node).is_none() {

@@ -136,6 +136,7 @@ impl From<CommandRejection> for ApiError {
             R::NameTaken(_) => (S::CONFLICT, "name-taken"),
             R::NodeTooOld(_) => (S::CONFLICT, "node-too-old"),
             R::Departing => (S::CONFLICT, "departing"),
+            R::DepartureUnconfirmed => (S::CONFLICT, "departure-unconfirmed"),
             R::HasVolume(_) => (S::CONFLICT, "has-volume"),
             R::HasLastCopy(_) => (S::CONFLICT, "has-last-copy"),
             R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),

@@ -1,7 +1,7 @@
 //! Tests for nodes that join, rejoin and leave, and for full cluster restarts.
 
-use conduct_node::{Command, CommandRejection, Reply};
-use conduct_sim::{Request, Sim, millis, mins, new_spec, secs};
+use conduct_node::{Command, CommandRejection, Reply, Status};
+use conduct_sim::{Outcome, Request, Sim, millis, mins, new_spec, secs};
 
 #[test]
 fn joining_nodes_form_one_cluster() {
@@ -87,6 +87,34 @@ fn leaving_node_hands_over_instances_and_loses_its_vote() {
     sim.run(secs(10));
     assert_eq!(sim.ready_on(&[0, 1, 2, 3], web), 3);
     assert!((0..4).all(|node| sim.views.of(node).voters.keys.len() == 4));
+}
+
+#[test]
+fn a_departure_survives_a_power_loss_of_all_other_nodes() {
+    let mut sim = Sim::with_seed(5).nodes(4).start();
+    let web = sim.load(new_spec("web").scale(0));
+    sim.request(3, web, Request::Leave);
+    sim.until(secs(10), "the node has left", |world| world.machines[3].has_left);
+    (0..3).for_each(|node| sim.power_off(node));
+    (0..3).for_each(|node| sim.power_on(node));
+    sim.run(secs(15));
+    assert!((0..3).all(|node| sim.member_status(node, 3).is_none()), "{}", sim.timeline());
+}
+
+#[test]
+fn a_node_without_a_quorum_does_not_leave() {
+    let mut sim = Sim::with_seed(5).start();
+    let web = sim.load(new_spec("web").scale(0));
+    sim.partition(&[2], &[0, 1]);
+    let leave = sim.request(2, web, Request::Leave);
+    let Outcome::Rejected(reason) = sim.wait_for(leave) else { panic!("{}", sim.timeline()) };
+    assert!(reason.contains("remains a member"), "{reason}");
+
+    sim.heal();
+    sim.run(secs(15));
+    assert_eq!(sim.member_status(0, 2), Some(Status::Alive));
+    sim.ok(2, web, Request::Leave);
+    assert_eq!(sim.member_status(0, 2), None);
 }
 
 #[test]
