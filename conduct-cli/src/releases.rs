@@ -343,6 +343,9 @@ pub(crate) async fn watch(
             Ok(None) if release.kind.is_down() => {
                 return Ok((None, ProjectRelease { state: ReleaseState::Succeeded, ..release }));
             }
+            Ok(Some(project)) if was_deployed_after_purge(&project, &release) => {
+                return Ok((None, ProjectRelease { state: ReleaseState::Succeeded, ..release }));
+            }
             Ok(project) => project,
             Err(error) if responded_at.elapsed() < OUTAGE_MAX && error.is_connection() => None,
             Err(error) => return Err(error.into()),
@@ -410,6 +413,18 @@ pub(crate) async fn watch(
         });
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns whether `purge` has succeeded, although the project exists because of a later release.
+fn was_deployed_after_purge(project: &Project, purge: &ProjectRelease) -> bool {
+    let releases = &project.releases;
+    purge.kind == ReleaseKind::Purge
+        && match releases.iter().position(|release| release.id == purge.id) {
+            Some(index) => {
+                releases[index].state == ReleaseState::Succeeded && index + 1 < releases.len()
+            }
+            None => releases.first().is_some_and(|first| first.started_at >= purge.started_at),
+        }
 }
 
 /// Prints a service's progress since the last poll, including steps that finished between polls.

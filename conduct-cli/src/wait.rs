@@ -92,12 +92,14 @@ pub(crate) async fn wait(
     let mut has_stale_error = before.is_some_and(|bundle| bundle.has_error);
     let mut error_since = None;
     let mut conflict_since = None;
+    let mut unloaded_since = None;
 
     let status = loop {
         if let Some(all) =
             watch.next((Instant::now() + REDRAW_INTERVAL).min(started_at + limit)).await?
         {
             bundle = all.into_iter().find(|bundle| bundle.bundle_id == id);
+            unloaded_since = bundle.is_none().then(|| unloaded_since.unwrap_or_else(Instant::now));
             if let Goal::Ready(scale) = &mut goal {
                 *scale = bundle.as_ref().map_or(*scale, |bundle| bundle.scale_for(*scale));
                 let lines = instances.update(bundle.as_ref(), started_at.elapsed());
@@ -108,6 +110,14 @@ pub(crate) async fn wait(
             }
         } else if started_at.elapsed() >= limit {
             break WaitStatus::Timeout;
+        }
+
+        if let (Some(before), Some(since), Goal::Ready(1..)) = (before, unloaded_since, &goal)
+            && since.elapsed() >= SCALE_PROPAGATION_TIMEOUT
+        {
+            let message = format!("another request unloaded {}", before.display_name());
+            let hint = "Load it again, and repeat this command.";
+            return Err(Failure::new(Exit::Rejected, message).hint(hint).into());
         }
 
         if let Some((scale, bundle)) = goal.conflicting_scale(bundle.as_ref()) {

@@ -1,9 +1,12 @@
 //! Tests what the CLI reports when commands on one project overlap. The simulator's
 //! `sequences.rs` checks their effects.
 
+use std::process::Stdio;
 use std::{fs, thread};
 
 use conduct_tests::{CommandOutput, eventually, holds, run};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::harness::Cluster;
@@ -106,6 +109,31 @@ fn up_fails_if_a_stop_interrupts_the_first_deployment() {
         shop.conduct("stop").ok();
         up.join().unwrap().failed(5, "superseded release 1");
     });
+}
+
+#[test]
+fn a_purge_succeeds_if_the_project_is_deployed_again_before_it_notices() {
+    let shop = Shop::start(1);
+    let mut purge = shop.0[0].conduct(&["down", "--purge", "--yes"]);
+    let mut purge = purge.current_dir(shop.0.dir()).stderr(Stdio::null()).spawn().unwrap();
+    let pid = Pid::from_raw(purge.id().cast_signed());
+    eventually("the purge has begun", || {
+        let project = shop.0[0].json("/v2/projects/shop");
+        holds(!project.as_ref().is_ok_and(|project| project["releases"][1].is_null()), &project)
+    });
+    kill(pid, Signal::SIGSTOP).unwrap();
+
+    eventually("the project is gone", || holds(shop.0[0].json("/v2/projects/shop").is_err(), ""));
+    shop.conduct("up").ok();
+    kill(pid, Signal::SIGCONT).unwrap();
+    assert!(purge.wait().unwrap().success());
+}
+
+#[test]
+fn a_job_has_one_name_while_its_next_version_runs() {
+    let shop = Shop::start(1);
+    shop.start_second_migration();
+    shop.conduct("scale migrate=0").failed(5, "is a job");
 }
 
 #[test]

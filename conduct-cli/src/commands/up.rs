@@ -179,7 +179,13 @@ async fn read_and_deploy(args: &Args, session: &mut Session<'_>) -> Result<Exit,
             return Ok(Exit::Done);
         }
     }
-    let exit = Box::pin(deploy(args, &files, session)).await?;
+    let exit = match Box::pin(deploy(args, &files, session)).await {
+        Err(Error::Client(error)) if error.code() == Some("unknown-spec") => {
+            session.output.note("Another command has removed an uploaded service. Starting over.");
+            Box::pin(deploy(args, &files, session)).await?
+        }
+        result => result?,
+    };
     Box::pin(previews::report(&files.project, session)).await?;
     Ok(exit)
 }

@@ -67,7 +67,18 @@ impl Session<'_> {
             format!("{}  {}{tag}", self.id(&bundle.bundle_id), bundle.display_name())
         };
 
-        let found = find(all, reference);
+        let mut found = find(all, reference);
+        // A job keeps its completed version until the release that runs the next one has finished.
+        let is_finished_job = |job: &Bundle| {
+            job.service().is_some() && job.completed > 0 && job.bundle_executions.is_empty()
+        };
+        if let [one, other] = found[..]
+            && one.name() == other.name()
+            && is_finished_job(one) != is_finished_job(other)
+        {
+            found.retain(|version| !is_finished_job(version));
+        }
+
         match found.as_slice() {
             [one] => Ok((*one).clone()),
             [] => {
