@@ -414,6 +414,19 @@ impl VolumeStep<'_> {
             place_volumes(self.cluster, (self.desired, self.assignment), &sizes, (node, &[]), &[])
         };
         let node = colocated.map_or_else(choose, Ok).map_err(VolumeFailure::no_node)?;
+
+        // Replication would reunite the group, but it never runs between a core node and an agent.
+        let last_group = failover_group(self.desired, self.assignment, name);
+        let others = group.iter().chain(&last_group).filter(|member| !sizes.contains_key(*member));
+        let replicated = others.filter_map(|member| self.assignment.volumes.get(member));
+        let mut homes =
+            replicated.filter(|other| other.replica.is_some()).filter_map(|other| other.current);
+        if homes.any(|home| {
+            self.cluster.is_reachable(&home.node)
+                && self.cluster.is_agent(&home.node) != self.cluster.is_agent(&node)
+        }) {
+            return Err(VolumeFailure::no_node(vec![(node, Rejection::NodeTypeMismatch)]));
+        }
         self.start_operation(kind, node, sizes);
         Ok(())
     }
