@@ -142,6 +142,7 @@ impl Owner {
                 request: conduct_model::RequestId::from_u128(number as u128),
                 at: conduct_model::WallTime::default(),
                 spec: 0,
+                affinity: None,
                 change: ScaleChange::To(REPLICAS),
             },
         });

@@ -594,7 +594,7 @@ impl Membership {
     }
 
     /// Returns whether the cluster would otherwise expect this node to return, and to vote again.
-    fn must_commit_departure(&self) -> bool {
+    pub fn must_commit_departure(&self) -> bool {
         self.local_member().is_core && self.voters.is_initialized() && !self.is_only_voter()
     }
 

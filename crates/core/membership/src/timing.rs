@@ -116,7 +116,8 @@ pub struct Timing {
     pub maintenance_interval: TimeSpan,
     /// Interval between join attempts.
     pub join_interval: TimeSpan,
-    /// How long a leaving node waits to be removed from the voter set before it leaves anyway.
+    /// How long a leaving node waits to be removed from the voter set, and then for a quorum to store
+    /// its departure.
     pub leave_timeout: TimeSpan,
     /// How long members that have left or were removed stay in the member table.
     pub tombstone_ttl: TimeSpan,

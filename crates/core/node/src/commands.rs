@@ -308,7 +308,7 @@ impl Node {
         match &mut request.stage {
             Stage::Confirmed(durability) => {
                 let durability = *durability;
-                return Some(self.confirmed_reply(write, spec, durability));
+                return Some(self.confirmed_reply(write, durability));
             }
             Stage::Confirming(clients) => clients.push(client),
             stage @ Stage::Unconfirmed => {
@@ -348,23 +348,15 @@ impl Node {
 
     /// Returns the reply to a request that a quorum has persisted. If this node could not apply the
     /// change, the voters may not be able to either, so it must not report a success.
-    fn confirmed_reply(&self, write: WriteId, spec: Option<SpecId>, durability: u32) -> Reply {
-        let cluster = &self.shared.cluster;
+    fn confirmed_reply(&self, write: WriteId, durability: u32) -> Reply {
         let key = self.shared.state.record(write).map(|record| record.key());
-        let (project, needs_skipped_specs) = match key {
-            Some(RecordKey::Spec(_)) => (None, false),
-            Some(RecordKey::Object(kind, name)) => {
-                (project_of_request(kind, name), HELD_KINDS.contains(&&**kind))
-            }
-            _ => (
-                spec.filter(|id| cluster.is_loaded(id)).and_then(|id| cluster.project_of(&id)),
-                spec.is_some_and(|id| self.skipped_specs.contains(&id)),
-            ),
+        let Some(RecordKey::Object(kind, name)) = key else {
+            return Reply::Acknowledged { durability };
         };
-        project
+        project_of_request(kind, name)
             .filter(|project| {
                 self.unsupported_projects.contains(project)
-                    || needs_skipped_specs
+                    || HELD_KINDS.contains(&&**kind)
                         && self.projects_with_skipped_specs().any(|other| other == *project)
             })
             .map_or(Reply::Acknowledged { durability }, Reply::OnHold)
@@ -381,7 +373,7 @@ impl Node {
         let record = request.record.clone();
         self.write_request(id, Some(&record));
         let RequestRecord { spec, write, .. } = record;
-        self.reply_to_clients(id, before, &self.confirmed_reply(write, spec, durability));
+        self.reply_to_clients(id, before, &self.confirmed_reply(write, durability));
 
         let about = EventSubject { request: Some(id), spec, instance: None };
         self.shared.publish_about(about, EventKind::Written { durability });

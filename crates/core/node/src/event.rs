@@ -55,7 +55,6 @@ pub enum EventKind {
     Rejected { reason: String },
     // A quorum has persisted the requested change.
     Written { durability: u32 },
-    // Another request replaced this one, or its spec was unloaded meanwhile.
     ReplicationStarted { archive: Digest, to: NodeKey },
     ArchiveVerified { archive: Digest },
     ReplicationFailed { archive: Digest, from: NodeKey, reason: String },

@@ -5,6 +5,8 @@
 //! owner changes meanwhile, the edit is sent again, and its request ID keeps it from being applied
 //! twice.
 
+use std::fmt::Display;
+
 use conduct_membership::Delivery;
 use conduct_model::previews::is_preview;
 use conduct_model::{Digest, NodeKey, ProjectName, RequestId, SpecId, Time, TimeSpan};
@@ -38,6 +40,16 @@ impl Edits {
         outgoing.chain(incoming).min().unwrap_or(Time::NEVER)
     }
 
+    /// Sends the edits again whose request or response may have been lost with a connection.
+    pub(crate) fn handle_connection_lost(&mut self, peer: NodeKey, now: Time) {
+        for outgoing in self.outgoing.values_mut() {
+            if outgoing.stage == OutgoingStage::AtOwner(peer) {
+                outgoing.may_have_applied = true;
+                outgoing.stage = OutgoingStage::SendAt(now + RETRY_INTERVAL);
+            }
+        }
+    }
+
     /// Records that the quorum read for an edit has completed.
     pub(crate) fn handle_read(&mut self, request: RequestId) {
         for incoming in &mut self.incoming {
@@ -57,8 +69,12 @@ impl Node {
         scale: ScaleRequest,
     ) -> Option<Reply> {
         let Some(descriptor) = self.shared.cluster.descriptor(&scale.spec) else {
-            let not_loaded = Reply::Rejected(CommandRejection::NotLoaded(scale.spec));
-            return self.write_rejection().or(Some(not_loaded));
+            let rejection = if self.shared.cluster.is_loaded(&scale.spec) {
+                unreadable(&scale.spec.short())
+            } else {
+                CommandRejection::NotLoaded(scale.spec)
+            };
+            return self.write_rejection().or(Some(Reply::Rejected(rejection)));
         };
         let project = descriptor.project.name.clone();
         let reply = self.begin_edit(client, request, project, OwnerRequest::Scale(scale));
@@ -94,7 +110,9 @@ impl Node {
         }
 
         let is_other_scale = |other: &OutgoingEdit| {
-            matches!(other.edit, OwnerRequest::Scale(_)) && other.edit != edit
+            let has_scale =
+                [&other.edit, &edit].iter().any(|one| matches!(one, OwnerRequest::Scale(_)));
+            has_scale && other.edit != edit
         };
         if self.requests.contains(&request)
             || self.edits.outgoing.get(&request).is_some_and(is_other_scale)
@@ -228,7 +246,11 @@ impl Node {
                 Reply::Acknowledged { durability: voters.div_ceil(2) }
             }
             (OutgoingStage::SendAt(_), _) if is_expired && !outgoing.may_have_applied => {
-                Reply::Rejected(CommandRejection::NoOwner(outgoing.project.clone()))
+                Reply::Rejected(if self.unsupported_projects.contains(&outgoing.project) {
+                    unreadable(&outgoing.project)
+                } else {
+                    CommandRejection::NoOwner(outgoing.project.clone())
+                })
             }
             _ if is_expired => Reply::Unknown { durability: 0 },
             (OutgoingStage::SendAt(at), _) if now < at => return,
@@ -325,6 +347,13 @@ impl Node {
         self.apply_written(written);
         Ok(())
     }
+}
+
+fn unreadable(subject: &dyn Display) -> CommandRejection {
+    CommandRejection::NodeTooOld(format!(
+        "this node cannot read a record of {subject}, so nothing was changed\n\
+         upgrade all nodes: conduct cluster upgrade --to RELEASE"
+    ))
 }
 
 /// Returns whether the checks of the forwarding node still cover the release that an edit creates.

@@ -491,6 +491,11 @@ fn find_obstacle(
         }
     };
 
+    // The departure could not be committed, and no owner would replace the instances.
+    if shared.is_quarantined() && shared.membership.must_commit_departure() {
+        return Some(CommandRejection::DepartureUnconfirmed);
+    }
+
     // A volume may have moved or failed over to this node since it began to leave.
     if let Some(volume) = find_needed_volume(shared, copies) {
         return Some(CommandRejection::HasVolume(volume));

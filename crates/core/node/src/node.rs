@@ -729,6 +729,7 @@ impl Node {
             LinkEvent::Lost => {
                 self.sync.cancel_pull(&peer);
                 self.confirmations.handle_connection_lost(&peer);
+                self.edits.handle_connection_lost(peer, self.shared.now.time);
                 LinkChange::Lost
             }
             LinkEvent::PortClosed => LinkChange::PortClosed,

@@ -479,7 +479,7 @@ impl Node {
     /// this node's wall-clock time.
     fn check_timestamp_skew(&self, write: WriteId) -> Option<WallTime> {
         let record = self.shared.state.record(write)?;
-        // Loads have timestamps too, but no decision depends on them.
+        // The timestamp of a load cannot override another request.
         if matches!(record.key(), RecordKey::Spec(_)) {
             return None;
         }

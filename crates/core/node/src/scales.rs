@@ -34,7 +34,9 @@ const fn write_of(load: LoadId) -> WriteId {
 pub(crate) fn required_loads(shared: &Shared, project: &ProjectName) -> Vec<WriteId> {
     let specs =
         shared.cluster.assignments.get(project).into_iter().flat_map(|own| own.specs.values());
-    let mut loads = Vec::from_iter(specs.filter_map(|entry| Some(write_of(entry.scale?.load))));
+    let mut loads = Vec::from_iter(
+        specs.filter_map(|entry| entry.scale).flat_map(|scale| scale.loads.map(write_of)),
+    );
     loads.retain(|load| shared.state.record(*load).is_some());
     loads.sort_by_key(|load| (load.writer, Reverse(load.version)));
     loads.dedup_by_key(|load| load.writer);
@@ -65,9 +67,15 @@ impl Node {
         let Some(assignment) = shared.scheduler.assignment(project) else {
             return Err(CommandRejection::NoOwner(project.clone()));
         };
-        let applied = AppliedScale { request, at: shared.now.wall, spec: spec_hash(spec), change };
+        let applied = AppliedScale {
+            request,
+            at: shared.now.wall,
+            spec: spec_hash(spec),
+            affinity: affinity.map(spec_hash),
+            change,
+        };
         match assignment.applied_scales.iter().find(|earlier| earlier.request == request) {
-            Some(earlier) if (earlier.spec, earlier.change) == (applied.spec, change) => {
+            Some(earlier) if *earlier == (AppliedScale { at: earlier.at, ..applied }) => {
                 return Ok(());
             }
             Some(_) => return Err(CommandRejection::RequestIdReused),
@@ -112,12 +120,13 @@ impl Node {
         };
         let specs =
             self.shared.scheduler.assignment(project).into_iter().flat_map(|own| &own.specs);
-        let loads = specs.filter_map(|(spec, entry)| Some((*spec, entry.scale?.load)));
-        for (spec, load) in Vec::from_iter(loads.filter(|(_, load)| is_removed(load))) {
+        let loads = specs.filter_map(|(spec, entry)| Some((*spec, entry.scale?.loads)));
+        for (spec, loads) in Vec::from_iter(loads.filter(|(_, loads)| loads.iter().all(is_removed)))
+        {
             self.shared.step_scheduler(SchedulerInput::Unloaded {
                 project: project.clone(),
                 spec,
-                load,
+                loads,
             });
         }
     }

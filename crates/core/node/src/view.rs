@@ -526,8 +526,7 @@ impl VolumeView {
 /// The desired state of a spec.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DesiredView {
-    /// The desired number of instances, including relative scale requests, autoscaling and running
-    /// scheduled jobs.
+    /// The desired number of instances, including autoscaling and running scheduled jobs.
     pub scale: u32,
     /// Restricts instances to nodes that also run the given spec.
     pub affinity: Option<SpecId>,

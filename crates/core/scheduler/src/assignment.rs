@@ -98,9 +98,10 @@ pub struct LoadId {
 pub struct Scale {
     pub count: u32,
     pub affinity: Option<SpecId>,
-    /// The count applies only while this load exists, so a spec that is unloaded and loaded again
-    /// starts without instances.
-    pub load: LoadId,
+    /// The oldest and the newest load of the spec. The count applies only while one of them exists, so
+    /// a spec that is unloaded and loaded again starts without instances. Later loads never evict the
+    /// oldest, and an earlier unload that arrives late does not remove the newest.
+    pub loads: [LoadId; 2],
     /// Orders the changes to the project's counts.
     pub revision: u64,
 }
@@ -110,8 +111,9 @@ pub struct Scale {
 pub struct AppliedScale {
     pub request: RequestId,
     pub at: WallTime,
-    /// The [`spec_hash`] of the spec.
+    /// The [`spec_hash`] of the spec and of its affinity.
     pub spec: u64,
+    pub affinity: Option<u64>,
     pub change: ScaleChange,
 }
 
@@ -1100,9 +1102,7 @@ impl PlannedSpec {
 }
 
 impl AppliedScale {
-    pub(crate) const COUNT_MAX: usize = 256;
-    /// How long a request is kept at least, unless there are too many.
-    pub(crate) const RETRY_WINDOW: TimeSpan = TimeSpan::secs(600);
+    pub(crate) const COUNT_MAX: usize = 128;
 }
 
 impl Rollout {
@@ -1421,7 +1421,10 @@ impl Assignment {
 
     /// Returns the count that was set for a spec, given the records that keep it loaded.
     pub fn requested(&self, spec: SpecId, loads: &[LoadId]) -> Option<Scale> {
-        self.specs.get(&spec)?.scale.filter(|scale| loads.contains(&scale.load))
+        self.specs
+            .get(&spec)?
+            .scale
+            .filter(|scale| scale.loads.iter().any(|own| loads.contains(own)))
     }
 
     /// Fills in the counts and affinities of a project's loaded specs, without regard to rollouts.

@@ -67,7 +67,7 @@ pub enum SchedulerInput {
         applied: AppliedScale,
     },
     /// The load that a count depends on has been removed, rather than not having arrived yet.
-    Unloaded { project: ProjectName, spec: SpecId, load: LoadId },
+    Unloaded { project: ProjectName, spec: SpecId, loads: [LoadId; 2] },
     /// The latest time at which a cron schedule became due. Only the node that schedules the
     /// project acts on this input.
     Due { project: ProjectName, name: String, at: WallTime, is_late: bool },
@@ -362,9 +362,10 @@ impl Scheduler {
                     owner.slots_mut(now).apply_scale_request(spec, count, affinity, applied);
                 });
             }
-            SchedulerInput::Unloaded { project, spec, load } => {
-                return self
-                    .reconcile(&project, |owner, _| owner.slots_mut(now).forget_load(spec, load));
+            SchedulerInput::Unloaded { project, spec, loads } => {
+                return self.reconcile(&project, |owner, _| {
+                    owner.slots_mut(now).forget_loads(spec, loads)
+                });
             }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Skipped(specs) => return self.handle_skipped(specs),

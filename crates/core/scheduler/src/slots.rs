@@ -218,12 +218,15 @@ impl Slots {
     /// and discards the autoscaler's decision.
     pub(crate) fn set_scale(&mut self, spec: SpecId, count: u32, affinity: Option<SpecId>) {
         let Some(desired) = self.desired.get(&spec) else { return };
-        let Some(&load) = desired.loads.first() else { return };
+        let Some((&oldest, &newest)) = desired.loads.first().zip(desired.loads.last()) else {
+            return;
+        };
+        let loads = [oldest, newest];
         let is_kept = count > 0 || desired.requirements.service().is_none();
         let scales = self.assignment.specs.values().filter_map(|entry| entry.scale);
         let revision = scales.map(|scale| scale.revision.saturating_add(1)).max().unwrap_or(0);
 
-        self.replace_scale(spec, is_kept.then_some(Scale { count, affinity, load, revision }));
+        self.replace_scale(spec, is_kept.then_some(Scale { count, affinity, loads, revision }));
         self.crash_loops.record_change(&self.assignment, Some(spec));
 
         let scales = self.assignment.specs.values_mut().map(|entry| &mut entry.scale);
@@ -250,15 +253,13 @@ impl Slots {
         }
 
         let recent = &mut self.assignment.applied_scales;
-        let oldest = applied.at.as_millis().saturating_sub(AppliedScale::RETRY_WINDOW.as_millis());
-        recent.retain(|earlier| earlier.at.as_millis() >= oldest);
         recent.push(applied);
         recent.drain(..recent.len().saturating_sub(AppliedScale::COUNT_MAX));
     }
 
-    /// Forgets the count and the failures of a spec, if `load` was its last one.
-    pub(crate) fn forget_load(&mut self, spec: SpecId, load: LoadId) {
-        if self.assignment.requested(spec, &[load]).is_some() {
+    /// Forgets the count and the failures of a spec, if the count depends on these removed loads.
+    pub(crate) fn forget_loads(&mut self, spec: SpecId, loads: [LoadId; 2]) {
+        if self.assignment.requested(spec, &loads).is_some_and(|scale| scale.loads == loads) {
             self.replace_scale(spec, None);
             self.spec_mut(spec).restarts = 0;
         }

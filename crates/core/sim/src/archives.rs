@@ -143,6 +143,12 @@ impl World {
         }
     }
 
+    /// Makes a machine report that it has no space for further archives.
+    pub fn report_archives_full(&mut self, node: usize) {
+        let full = Input::Archive(ArchiveEvent::Space { free_bytes: 0 });
+        self.schedule_input(node, millis(1), full);
+    }
+
     /// Corrupts a random archive on `node`.
     pub fn corrupt_archive(&mut self, node: usize) {
         let machine = &mut self.machines[node];

@@ -221,17 +221,12 @@ impl History {
 
     /// Returns the instance counts that are valid for `spec`, given all client requests so far.
     ///
-    /// Nodes may briefly keep acting on a scale request that was superseded, or that a concurrent
-    /// unload canceled. The count from such a request therefore stays valid for the `grace` period.
+    /// Nodes may briefly keep acting on a scale request that was superseded, so its count stays valid
+    /// for the `grace` period.
     pub fn scales(&self, spec: SpecId, now: SimTime, grace: SimTime) -> Scales {
         let is_over = |operation: &Operation| now.since(operation.completed_at) >= grace;
-        let history: Vec<&Operation> = self
-            .for_spec(spec)
-            .filter(|operation| {
-                operation.may_have_effect()
-                    || (!is_over(operation) && self.overlaps_unload(operation))
-            })
-            .collect();
+        let history =
+            Vec::from_iter(self.for_spec(spec).filter(|operation| operation.may_have_effect()));
         if !history.iter().any(|operation| operation.request == Request::Load) {
             return Scales::default();
         }
@@ -250,17 +245,6 @@ impl History {
             ranges.push(with_offsets(None, &history, cutoff));
         }
         Scales(ranges)
-    }
-
-    /// Whether the request overlapped in time with an unload of the same spec. Such a request can
-    /// briefly take effect even if it was rejected, because the node may have replicated it before
-    /// learning of the unload.
-    fn overlaps_unload(&self, operation: &Operation) -> bool {
-        let mut unloads = self.effective(operation.spec, Request::Unload);
-        unloads.any(|unload| {
-            unload.started_at <= operation.completed_at
-                && operation.started_at <= unload.completed_at
-        })
     }
 
     /// Whether `node` might be draining at `now`, in which case its instances may overlap with
@@ -285,37 +269,34 @@ impl History {
 /// requested, and applies the increments and decrements that may have followed. A change moves both
 /// bounds if it definitely came after `setting` and was acknowledged by `cutoff`. An uncertain
 /// change only widens the range.
+///
+/// A decrement does nothing at zero, so a count is highest if concurrent decrements come first.
 fn with_offsets(
     setting: Option<&Operation>,
     history: &[&Operation],
     cutoff: SimTime,
 ) -> (u32, u32) {
     let scale = match setting.map(|setting| setting.request) {
-        Some(Request::Scale(scale)) => i64::from(scale),
+        Some(Request::Scale(scale)) => scale,
         _ => 0,
     };
 
-    let mut min = scale;
-    let mut max = scale;
-    for operation in history {
-        let Request::Offset(by) = operation.request else {
-            continue;
-        };
-        if setting.is_some_and(|setting| operation.is_before(setting)) {
-            continue;
-        }
-        let is_after = setting.is_none_or(|setting| setting.is_before(operation));
-        let counts = operation.is_ok() && operation.completed_at <= cutoff && is_after;
-        if counts || by < 0 {
-            min += i64::from(by);
-        }
-        if counts || by > 0 {
-            max += i64::from(by);
-        }
-    }
-
-    let clamp = |scale: i64| u32::try_from(scale.max(0)).unwrap_or(u32::MAX);
-    (clamp(min), clamp(max))
+    let bound = |is_upper: bool| {
+        let mut offsets = Vec::from_iter(history.iter().filter_map(|operation| {
+            let Request::Offset(by) = operation.request else { return None };
+            let is_after = setting.is_none_or(|setting| setting.is_before(operation));
+            let is_certain = operation.is_ok() && operation.completed_at <= cutoff && is_after;
+            let latest = if operation.is_ok() { operation.completed_at } else { SimTime::NEVER };
+            match (by > 0) == is_upper {
+                _ if setting.is_some_and(|setting| operation.is_before(setting)) => None,
+                true => Some((latest, true, by)),
+                false => is_certain.then_some((operation.started_at, false, by)),
+            }
+        }));
+        offsets.sort_unstable();
+        offsets.iter().fold(scale, |count, (.., by)| count.saturating_add_signed(*by))
+    };
+    (bound(false), bound(true))
 }
 
 /// Tracks the simulated clients that are waiting for a response.

@@ -1,6 +1,6 @@
 //! Tests for concurrent commands and for crashes during a command.
 
-use conduct_model::SpecId;
+use conduct_model::{RequestId, SpecId};
 use conduct_node::{Command, CommandRejection, Reply};
 use conduct_sim::{Outcome, Request, Sim, millis, mins, new_spec, secs, trace};
 
@@ -153,6 +153,39 @@ fn a_count_survives_more_loads_but_not_an_unload() {
     assert_eq!(sim.desired_scale(1, job), None);
     sim.run(secs(2));
     assert_eq!(scales(&sim, job), [None; 3]);
+}
+
+#[test]
+fn a_decrement_at_zero_does_not_cancel_a_later_increment() {
+    let mut sim = Sim::with_seed(5).start();
+    let web = sim.load(new_spec("web").scale(0));
+    sim.ok(0, web, Request::Offset(-1));
+    sim.ok(1, web, Request::Offset(1));
+    sim.run(secs(2));
+    assert_eq!(scales(&sim, web), [Some(1); 3]);
+}
+
+#[test]
+fn an_unload_that_arrives_after_a_new_load_and_run_does_not_stop_the_bundle() {
+    let mut has_arrived_late = false;
+    for step in 0..12 {
+        let mut sim = Sim::with_seed(5).start();
+        let web = sim.load(new_spec("web").scale(0));
+        sim.run(secs(2));
+        sim.send_request_once(2, RequestId::from_u128(1), Command::Unload { spec: web });
+        sim.run(millis(step));
+        sim.partition(&[2], &[0, 1]);
+        sim.run(secs(12));
+        let is_loaded = |node| sim.view(node).unwrap().specs.contains_key(&web);
+        has_arrived_late |= is_loaded(0) && !is_loaded(2);
+
+        sim.ok(0, web, Request::Load);
+        sim.ok(0, web, Request::Scale(1));
+        sim.heal();
+        sim.run(secs(15));
+        assert_eq!(scales(&sim, web), [Some(1); 3], "cut after {step} ms");
+    }
+    assert!(has_arrived_late);
 }
 
 #[test]

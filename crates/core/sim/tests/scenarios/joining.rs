@@ -138,19 +138,24 @@ fn archive_survives_when_its_holders_leave_in_turn() {
 
 #[test]
 fn node_with_the_only_reachable_copy_of_a_spec_does_not_leave() {
-    let mut sim = Sim::with_seed(6).start();
+    let mut sim = Sim::with_seed(6).nodes(5).start();
     let web = sim.load(new_spec("web").scale(0));
-    sim.partition(&[0], &[1, 2]);
+    sim.run(secs(5));
+    let (holders, others): (Vec<usize>, Vec<usize>) =
+        (0..5).partition(|node| sim.machines[*node].has_intact_archive(web.archive));
+    others.iter().for_each(|node| sim.report_archives_full(*node));
+    sim.run(secs(5));
+    holders[1..].iter().for_each(|node| sim.power_off(*node));
     sim.run(secs(30));
 
-    let leave = sim.request(0, web, Request::Leave);
+    let leave = sim.request(holders[0], web, Request::Leave);
     let outcome = format!("{:?}", sim.wait_for(leave));
     assert!(outcome.contains("no other available core node stores the release web"), "{outcome}");
 
-    sim.heal();
-    sim.until_converged(secs(60));
-    sim.request(0, web, Request::Leave);
-    sim.until(secs(60), "the node has left", |world| world.machines[0].has_left);
+    holders[1..].iter().for_each(|node| sim.power_on(*node));
+    sim.run(secs(30));
+    sim.request(holders[0], web, Request::Leave);
+    sim.until(secs(90), "the node has left", |world| world.machines[holders[0]].has_left);
 }
 
 fn remove(sim: &mut Sim, through: usize, node: usize) -> Reply {

@@ -67,7 +67,7 @@ pub fn routes() -> Vec<Route> {
             leave,
             "Makes a node leave the cluster. Send the request to the node that is leaving. Its \
              instances move to other nodes first, and then it stops counting toward quorum. \
-             Responds once the node has left.",
+             Responds once the node has left, which requires a quorum.",
         )
         .error(404, "No such member")
         .error(409, "The member is not this node: send the request to the member itself"),
