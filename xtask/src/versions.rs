@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "ee7d0d6344ebedf1c089ac6b13a783ed6e41ccb4";
+const PINNED_COMMIT: &str = "b5f7710ec31d31374d94aa317df506372352a9db";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
