@@ -521,8 +521,10 @@ impl ArchiveReplicator {
         }
 
         let rank = |node: &NodeKey| rendezvous_hash([node.digest(), &archive]);
-        let sources = replicas.into_iter().filter(|node| shared.is_routable(node));
-        let Some(from) = sources.min_by_key(rank) else {
+        // After a forced recovery, only an agent may be left with a copy.
+        let sources = shared.cluster.nodes_with_archives(&spec);
+        let sources = sources.filter(|node| shared.is_routable(node));
+        let Some(from) = sources.min_by_key(|node| (!is_core(node), rank(node))) else {
             return true;
         };
 

@@ -40,12 +40,12 @@ impl Edits {
         outgoing.chain(incoming).min().unwrap_or(Time::NEVER)
     }
 
-    /// Sends the edits again whose request or response may have been lost with a connection.
-    pub(crate) fn handle_connection_lost(&mut self, peer: NodeKey, now: Time) {
+    /// Sends the edits again whose request or response may have been lost before a new connection.
+    pub(crate) fn handle_connected(&mut self, peer: NodeKey, now: Time) {
         for outgoing in self.outgoing.values_mut() {
             if outgoing.stage == OutgoingStage::AtOwner(peer) {
                 outgoing.may_have_applied = true;
-                outgoing.stage = OutgoingStage::SendAt(now + RETRY_INTERVAL);
+                outgoing.stage = OutgoingStage::SendAt(now);
             }
         }
     }

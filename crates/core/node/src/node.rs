@@ -723,13 +723,13 @@ impl Node {
         let change = match event {
             LinkEvent::Connected { address } => {
                 self.link_ips.insert(peer, address.ip().to_canonical());
+                self.edits.handle_connected(peer, self.shared.now.time);
                 LinkChange::Connected
             }
             LinkEvent::Connecting => LinkChange::Connecting,
             LinkEvent::Lost => {
                 self.sync.cancel_pull(&peer);
                 self.confirmations.handle_connection_lost(&peer);
-                self.edits.handle_connection_lost(peer, self.shared.now.time);
                 LinkChange::Lost
             }
             LinkEvent::PortClosed => LinkChange::PortClosed,
