@@ -140,7 +140,7 @@ impl Owner {
             affinity: None,
             applied: AppliedScale {
                 request: conduct_model::RequestId::from_u128(number as u128),
-                at: conduct_model::WallTime::default(),
+                at: WallTime::default(),
                 spec: 0,
                 affinity: None,
                 change: ScaleChange::To(REPLICAS),

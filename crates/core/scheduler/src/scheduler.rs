@@ -364,7 +364,7 @@ impl Scheduler {
             }
             SchedulerInput::Unloaded { project, spec, loads } => {
                 return self.reconcile(&project, |owner, _| {
-                    owner.slots_mut(now).forget_loads(spec, loads)
+                    owner.slots_mut(now).forget_loads(spec, loads);
                 });
             }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),

@@ -452,7 +452,7 @@ impl Rollouts {
                 // With no previous rollout, the request can only be waiting for a deployment.
                 let Some(rollout) = assignment.rollouts.last() else {
                     let has_ended = is_aborted && !request.is_step && assignment.is_applying();
-                    return has_ended.then(|| RolloutEnd { id: *id, result: aborted });
+                    return has_ended.then_some(RolloutEnd { id: *id, result: aborted });
                 };
 
                 let result = match &rollout.stage {
