@@ -5,12 +5,14 @@
 //! The node contacts just enough voters for a quorum, starting with those most likely to respond
 //! quickly. If one times out, the node tries the next. Late responses still count.
 
+use std::cmp::Reverse;
+
 use conduct_membership::{Delivery, Status};
 use conduct_model::{
     Digest, NodeKey, ProjectName, RequestId, SortedMap, SortedSet, Time, TimeSpan, WallTime,
 };
-use conduct_scheduler::{SchedulerInput, Version};
-use conduct_state::{RecordKey, WriteId};
+use conduct_scheduler::{LoadId, SchedulerInput, Version};
+use conduct_state::{RecordKey, WriteId, WriterId};
 
 use crate::archives::Archives;
 use crate::driver::ClientHandle;
@@ -18,7 +20,6 @@ use crate::messages::{
     ConfirmCondition, ConfirmRequest, ConfirmResponse, ConfirmResult, ConfirmationId, Message,
 };
 use crate::persistence::{AfterWrite, Entry, Persistence, RequestRecord};
-use crate::scales::required_loads;
 use crate::shared::{Shared, Work};
 use crate::sync::DELTA_BYTES_MAX;
 
@@ -667,6 +668,24 @@ impl Requests {
         }
         evicted
     }
+}
+
+pub(crate) const fn write_of(load: LoadId) -> WriteId {
+    WriteId { writer: WriterId::from_u64(load.writer), version: load.version }
+}
+
+/// Returns the writes without which the counts in a project's assignment would not apply. A writer's
+/// latest one implies its others.
+fn required_loads(shared: &Shared, project: &ProjectName) -> Vec<WriteId> {
+    let specs =
+        shared.cluster.assignments.get(project).into_iter().flat_map(|own| own.specs.values());
+    let mut loads = Vec::from_iter(
+        specs.filter_map(|entry| entry.scale).flat_map(|scale| scale.loads.map(write_of)),
+    );
+    loads.retain(|load| shared.state.record(*load).is_some());
+    loads.sort_by_key(|load| (load.writer, Reverse(load.version)));
+    loads.dedup_by_key(|load| load.writer);
+    loads
 }
 
 #[cfg(test)]

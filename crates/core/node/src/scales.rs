@@ -3,19 +3,17 @@
 //! A deployment sets the counts of its services. ConductR's `run` and `stop`, one-off jobs and restores
 //! set the count of one spec directly, with a [`ScaleRequest`].
 
-use std::cmp::Reverse;
-
 use conduct_model::{ProjectName, RequestId, SpecId};
 use conduct_scheduler::{
     AppliedScale, Assignment, LoadId, Scale, ScaleChange, SchedulerInput, spec_hash,
 };
-use conduct_state::{RecordKey, State, WriteId, WriterId};
+use conduct_state::{RecordKey, State};
 
 use crate::cluster::SCALE_MAX;
+use crate::confirmations::write_of;
 use crate::driver::CommandRejection;
 use crate::node::Node;
 use crate::requests::ScaleRequest;
-use crate::shared::Shared;
 
 /// Returns the records that keep a spec loaded, oldest first.
 pub(crate) fn loads_of(state: &State, spec: SpecId) -> Vec<LoadId> {
@@ -23,24 +21,6 @@ pub(crate) fn loads_of(state: &State, spec: SpecId) -> Vec<LoadId> {
     loads.sort();
     let ids = loads.into_iter().map(|(_, id)| id);
     ids.map(|id| LoadId { writer: id.writer.as_u64(), version: id.version }).collect()
-}
-
-const fn write_of(load: LoadId) -> WriteId {
-    WriteId { writer: WriterId::from_u64(load.writer), version: load.version }
-}
-
-/// Returns the writes without which the counts in a project's assignment would not apply. A writer's
-/// latest one implies its others.
-pub(crate) fn required_loads(shared: &Shared, project: &ProjectName) -> Vec<WriteId> {
-    let specs =
-        shared.cluster.assignments.get(project).into_iter().flat_map(|own| own.specs.values());
-    let mut loads = Vec::from_iter(
-        specs.filter_map(|entry| entry.scale).flat_map(|scale| scale.loads.map(write_of)),
-    );
-    loads.retain(|load| shared.state.record(*load).is_some());
-    loads.sort_by_key(|load| (load.writer, Reverse(load.version)));
-    loads.dedup_by_key(|load| load.writer);
-    loads
 }
 
 /// Returns the count that `state` holds for a spec of `project`, if one was set.

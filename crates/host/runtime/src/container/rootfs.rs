@@ -334,7 +334,7 @@ enum Durability {
 
 impl Durability {
     /// A container with data returns to its layer after a power loss. PostgreSQL, for example, would
-    /// then refuse to start if the lock file that it had synced were empty.
+    /// then fail to start if the lock file that it had synced were empty.
     fn of(plan: &Plan) -> Durability {
         let has_data = plan.mounts.values().any(|source| {
             matches!(source, MountSource::Volume { .. } | MountSource::Host { .. })
