@@ -100,9 +100,9 @@ impl Node {
                 let change = ScaleChange::To(scale);
                 self.begin_scale(client, id, ScaleRequest { spec, change, affinity })
             }
-            Command::Offset { spec, by } => {
+            Command::Offset { spec, by, affinity } => {
                 let change = ScaleChange::By(by);
-                self.begin_scale(client, id, ScaleRequest { spec, change, affinity: None })
+                self.begin_scale(client, id, ScaleRequest { spec, change, affinity })
             }
             Command::Claim { spec, takes_over } => {
                 self.begin_claim(client, id, ClaimSubject::Names { spec, takes_over })

@@ -387,8 +387,9 @@ pub enum Command {
         /// Restricts instances to nodes that also run the given spec.
         affinity: Option<SpecId>,
     },
-    /// Adjust the desired number of instances by a relative amount.
-    Offset { spec: SpecId, by: i32 },
+    /// Adjust the desired number of instances by a relative amount. The affinity stays unless one is
+    /// given.
+    Offset { spec: SpecId, by: i32, affinity: Option<SpecId> },
     /// Reserve a spec's service names, paths and ports exclusively for the spec's project.
     Claim {
         spec: SpecId,

@@ -72,10 +72,11 @@ impl Node {
         let current = assignment.requested(spec, &loads_of(&shared.state, spec));
         let (count, affinity) = match change {
             ScaleChange::To(count) => (count, affinity),
-            ScaleChange::By(by) => (
-                current.map_or(0, |scale| scale.count).saturating_add_signed(by),
-                current.and_then(|scale| scale.affinity),
-            ),
+            ScaleChange::By(by) => {
+                let autoscaled = assignment.autoscaled(spec).map(|decision| decision.scale);
+                let count = current.map_or(0, |scale| autoscaled.unwrap_or(scale.count));
+                (count.saturating_add_signed(by), affinity.or_else(|| current?.affinity))
+            }
         };
         if count > SCALE_MAX {
             return Err(CommandRejection::ScaleTooLarge { wanted: count, max: SCALE_MAX });

@@ -1456,7 +1456,7 @@ impl Assignment {
         replicas.saturating_add(runs)
     }
 
-    pub(crate) fn autoscaled(&self, spec: SpecId) -> Option<AutoscaleDecision> {
+    pub fn autoscaled(&self, spec: SpecId) -> Option<AutoscaleDecision> {
         self.specs.get(&spec)?.autoscaled
     }
 

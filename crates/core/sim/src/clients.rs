@@ -137,7 +137,7 @@ impl World {
                 let scale = scale + u32::from(self.bugs.has(Bug::WrongScale));
                 Command::Scale { spec, scale, affinity: None }
             }
-            Request::Offset(by) => Command::Offset { spec, by },
+            Request::Offset(by) => Command::Offset { spec, by, affinity: None },
             Request::Drain(node) => Command::Drain { node: key(node), is_forced: false },
             Request::Undrain(node) => Command::Undrain { node: key(node) },
             Request::Leave => Command::Leave,

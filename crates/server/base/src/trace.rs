@@ -90,7 +90,7 @@ impl Trace {
             Command::Load(load) => ("load", Some(load.spec), None),
             Command::Unload { spec } => ("unload", Some(*spec), None),
             Command::Scale { spec, scale, .. } => ("scale", Some(*spec), Some(i64::from(*scale))),
-            Command::Offset { spec, by } => ("offset", Some(*spec), Some(i64::from(*by))),
+            Command::Offset { spec, by, .. } => ("offset", Some(*spec), Some(i64::from(*by))),
             Command::Drain { .. } => ("drain", None, None),
             Command::Undrain { .. } => ("undrain", None, None),
             Command::Leave => ("leave", None, None),

@@ -156,6 +156,20 @@ fn a_count_survives_more_loads_but_not_an_unload() {
 }
 
 #[test]
+fn concurrent_offsets_with_an_affinity_add_up() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(new_spec("db").scale(0));
+    let web = sim.load(new_spec("web").scale(0));
+    for node in 0..3 {
+        let offset = Command::Offset { spec: web, by: 1, affinity: Some(db) };
+        sim.send_request_once(node, RequestId::from_u128(node as u128 + 1_000), offset);
+    }
+    sim.run(secs(2));
+    let desired = sim.view(0).unwrap().specs[&web].desired.unwrap();
+    assert_eq!((desired.scale, desired.affinity), (3, Some(db)));
+}
+
+#[test]
 fn a_decrement_at_zero_does_not_cancel_a_later_increment() {
     let mut sim = Sim::with_seed(5).start();
     let web = sim.load(new_spec("web").scale(0));

@@ -326,19 +326,9 @@ async fn scale(
         }));
     }
 
-    let is_autoscaled = view.specs.get(&bundle).is_some_and(|loaded| loaded.autoscaled.is_some());
     let command = match (query.scale, query.scale_offset) {
         (Some(scale), None) => Command::Scale { spec: bundle, scale, affinity },
-        (None, Some(by)) if affinity.is_none() && !is_autoscaled => {
-            Command::Offset { spec: bundle, by }
-        }
-        // `Command::Offset` cannot change the affinity and ignores autoscaling, so use an absolute
-        // scale.
-        (None, Some(by)) => {
-            let desired = view.specs.get(&bundle).and_then(|loaded| loaded.desired);
-            let scale = desired.map_or(0, |desired| desired.scale).saturating_add_signed(by);
-            Command::Scale { spec: bundle, scale, affinity }
-        }
+        (None, Some(by)) => Command::Offset { spec: bundle, by, affinity },
         _ => return Err(ApiError::malformed("specify either scale or scaleOffset")),
     };
 
