@@ -169,7 +169,9 @@ impl Node {
             (_, None) => {}
             (EditMessage::Accepted(version), Some(outgoing)) => {
                 outgoing.stage = OutgoingStage::Replicating(version);
-                if !self.shared.scheduler.is_voter() {
+                let assignment = self.shared.cluster.assignments.get(&outgoing.project);
+                if from != self.shared.me && assignment.is_none_or(|known| known.version < version)
+                {
                     self.sync.pull(&mut self.shared, from, None);
                 }
             }

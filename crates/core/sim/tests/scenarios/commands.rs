@@ -160,6 +160,7 @@ fn concurrent_offsets_with_an_affinity_add_up() {
     let mut sim = Sim::with_seed(5).start();
     let db = sim.load(new_spec("db").scale(0));
     let web = sim.load(new_spec("web").scale(0));
+    sim.run(secs(1));
     for node in 0..3 {
         let offset = Command::Offset { spec: web, by: 1, affinity: Some(db) };
         sim.send_request_once(node, RequestId::from_u128(node as u128 + 1_000), offset);
@@ -167,6 +168,18 @@ fn concurrent_offsets_with_an_affinity_add_up() {
     sim.run(secs(2));
     let desired = sim.view(0).unwrap().specs[&web].desired.unwrap();
     assert_eq!((desired.scale, desired.affinity), (3, Some(db)));
+}
+
+#[test]
+fn a_scale_request_does_not_wait_for_gossip_on_any_node() {
+    let mut sim = Sim::with_seed(5).nodes(7).start();
+    let web = sim.load(new_spec("web").scale(0));
+    for node in 0..7 {
+        sim.run(secs(1));
+        let request = sim.request(node, web, Request::Scale(0));
+        sim.run(millis(25));
+        assert_eq!(sim.outcome(request), Outcome::Ok, "n{node}");
+    }
 }
 
 #[test]
