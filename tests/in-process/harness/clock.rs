@@ -157,7 +157,7 @@ fn is_asleep(process: &str) -> bool {
     };
     let threads = threads.flatten().map(|entry| entry.path());
     threads.filter(|thread| !thread.ends_with(&own_id)).all(|thread| {
-        matches!(thread_state(&thread), Some(b'S' | b'Z'))
+        matches!(thread_state(&thread), Some(b'S' | b'T' | b'Z'))
             && (!has_children || are_children_asleep(&thread))
     })
 }

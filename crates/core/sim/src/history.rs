@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn request_rejected_by_concurrent_unload_is_valid_during_grace_period() {
+    fn rejected_request_is_never_valid() {
         let rejected = || Outcome::Rejected("not loaded".to_owned());
         let (history, spec) = history(&[
             (Request::Load, 0, 1, Outcome::Ok),
@@ -495,7 +495,7 @@ mod tests {
         ]);
 
         let max = |at| history.scales(spec, secs(at), secs(20)).highest();
-        assert_eq!((max(13), max(32)), (4, 0));
+        assert_eq!((max(13), max(32)), (0, 0));
     }
 
     #[test]

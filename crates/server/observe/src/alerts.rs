@@ -63,8 +63,12 @@ pub fn routes() -> Vec<Route> {
 /// Returns the `NoQuorum` alert if this node has lost quorum. The alert is computed on demand
 /// instead of stored, because a node without quorum cannot write to the replicated state.
 pub(crate) fn no_quorum_alert(view: &View) -> Option<Alert> {
-    let is_fault =
-        |reason| !matches!(reason, QuarantineReason::Joining | QuarantineReason::Leaving);
+    let is_fault = |reason| {
+        !matches!(
+            reason,
+            QuarantineReason::Joining | QuarantineReason::Leaving | QuarantineReason::Left
+        )
+    };
     let quarantine = view.quarantine.as_ref().filter(|quarantine| is_fault(quarantine.reason))?;
     let host = host_of(view, view.node);
     let message = format!(

@@ -372,8 +372,10 @@ async fn report_lost_quorum(node: NodeHandle, key: SecretsKey) -> Option<()> {
     loop {
         views.wait_for(|view| no_quorum_alert(view).is_some()).await.map(drop).ok()?;
         let since = Timestamp(wall());
-        if timeout(NO_QUORUM_DELAY, views.wait_for(|view| view.quarantine.is_none())).await.is_ok()
-        {
+        let released = timeout(NO_QUORUM_DELAY, views.wait_for(|view| view.quarantine.is_none()));
+        if let Ok(released) = released.await {
+            // An error means that the node has exited while it was quarantined.
+            released.map(drop).ok()?;
             continue;
         }
 

@@ -204,10 +204,9 @@ async fn hold_ip(
         let should_yield = *is_stopping.borrow_and_update()
             || is_booting
             || view.members.get(&view.node).is_some_and(|member| member.draining)
-            || view
-                .quarantine
-                .as_ref()
-                .is_some_and(|quarantine| quarantine.reason == QuarantineReason::Leaving);
+            || view.quarantine.as_ref().is_some_and(|quarantine| {
+                matches!(quarantine.reason, QuarantineReason::Leaving | QuarantineReason::Left)
+            });
         let request = Some(if should_yield { LeasePriority::Low } else { LeasePriority::Normal });
         if std::mem::replace(&mut last_request, request) != request {
             app.node.request_lease(lease, request).await;

@@ -321,7 +321,9 @@ fn is_being_replaced(view: &View, endpoint: &EndpointId) -> bool {
 /// services offline too.
 fn find_problem(view: &View) -> Option<String> {
     match view.quarantine.as_ref().map(|quarantine| quarantine.reason) {
-        Some(QuarantineReason::Leaving) => return Some("the node is shutting down".to_owned()),
+        Some(QuarantineReason::Leaving | QuarantineReason::Left) => {
+            return Some("the node is shutting down".to_owned());
+        }
         Some(QuarantineReason::Starting | QuarantineReason::Joining) if view.specs.is_empty() => {
             return Some("the node has not synced the cluster's services yet".to_owned());
         }
