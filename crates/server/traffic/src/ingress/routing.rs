@@ -63,9 +63,17 @@ pub(super) async fn publish_desired_state(
     let Some(settings) = &app.settings.ingress else { return };
     app.node.settled().await;
     let mut public_ports = app.extension::<PublicPorts>().subscribe();
+    let mut views = app.node.views();
+    let is_ready = async {
+        // On a slow disk, the node adopts its instances late. The previous routes serve them meanwhile.
+        let has_adopted =
+            |view: &Arc<View>| view.members.get(&view.node).is_some_and(|own| !own.adopting);
+        views.wait_for(has_adopted).await.is_ok()
+            && public_ports.wait_for(|are_open| *are_open).await.is_ok()
+    };
     // Bound the wait: clients of the always-open ports sit in the listen backlog until the first
     // routes arrive.
-    let _ = timeout(STARTUP_TIMEOUT, public_ports.wait_for(|are_open| *are_open)).await;
+    let _ = timeout(STARTUP_TIMEOUT, is_ready).await;
 
     publish_changes(&app, settings, &desired, first_version).await;
 }
