@@ -256,7 +256,9 @@ fn previews_leave_a_quarter_of_the_disk_to_production() {
     admin.conduct("volume create shop~pr-1/small").ok();
     let images = run(Command::new("find").args([&state, "-name", "disk.ext4"]));
     assert_eq!(images.ok().lines().count(), 1, "a plain directory has no hard limit");
-    let large = admin.conduct("volume create shop~pr-1/large --size 600MiB");
+    // The volume fits on the disk, so only the reserve can be the obstacle.
+    let size = free_mib() - 128;
+    let large = admin.conduct(&format!("volume create shop~pr-1/large --size {size}MiB"));
     assert!(large.code != 0 && large.stderr.contains("reserved for production"), "{large:?}");
 
     let attacks = [
