@@ -20,7 +20,7 @@ use crate::node::{Edits, IncomingEdit, IncomingStage, Node, OutgoingEdit, Outgoi
 use crate::quorum_reads::Reader;
 use crate::quotas::QuotaRequest;
 use crate::requests::{AdmissionError, Edit, OwnerRequest, ScaleRequest};
-use crate::shared::EventSubject;
+use crate::shared::{EventSubject, Shared};
 use crate::view::View;
 
 /// How long a client waits for its edit. Covers a failover of the owner.
@@ -238,14 +238,24 @@ impl Node {
         let is_expired = now >= outgoing.deadline;
         let owner = shared.scheduler.owner(&outgoing.project);
         let assignment = shared.cluster.assignments.get(&outgoing.project);
+        let unloaded = unloaded_spec(shared, &outgoing.edit);
 
         let reply = match (outgoing.stage, owner) {
             (OutgoingStage::Replicating(version), _) => {
-                if !is_expired && assignment.is_none_or(|known| known.version < version) {
+                let is_readable =
+                    unloaded.is_some() || assignment.is_some_and(|known| known.version >= version);
+                if !is_expired && !is_readable {
                     return;
                 }
                 let voters = shared.membership.voters().keys.len() as u32;
                 Reply::Acknowledged { durability: voters.div_ceil(2) }
+            }
+            (OutgoingStage::SendAt(_), _) if let Some(spec) = unloaded => {
+                if outgoing.may_have_applied {
+                    Reply::Unknown { durability: 0 }
+                } else {
+                    Reply::Rejected(CommandRejection::NotLoaded(spec))
+                }
             }
             (OutgoingStage::SendAt(_), _) if is_expired && !outgoing.may_have_applied => {
                 Reply::Rejected(if self.unsupported_projects.contains(&outgoing.project) {
@@ -256,7 +266,8 @@ impl Node {
             }
             _ if is_expired => Reply::Unknown { durability: 0 },
             (OutgoingStage::SendAt(at), _) if now < at => return,
-            (OutgoingStage::AtOwner(node), Some(owner)) if node == owner => return,
+            // An owner that has resigned still says whether it has applied the edit.
+            (OutgoingStage::AtOwner(node), _) if owner.is_none_or(|owner| owner == node) => return,
             (stage, owner) => {
                 outgoing.may_have_applied |= matches!(stage, OutgoingStage::AtOwner(_));
                 outgoing.stage = owner
@@ -278,6 +289,10 @@ impl Node {
         match *stage {
             IncomingStage::Committing(version) if scheduler.has_committed(project, version) => {
                 Some(EditMessage::Accepted(version))
+            }
+            // The count, if it was set, has been removed along with the spec.
+            IncomingStage::Committing(_) if let Some(spec) = unloaded_spec(&self.shared, edit) => {
+                Some(EditMessage::Rejected(CommandRejection::NotLoaded(spec)))
             }
             _ if !scheduler.owns(project) || self.shared.now.time >= *deadline => {
                 let may_have_applied = matches!(stage, IncomingStage::Committing(_));
@@ -348,6 +363,15 @@ impl Node {
             )?;
         self.apply_written(written);
         Ok(())
+    }
+}
+
+/// Returns the spec of a scale request if it has been unloaded meanwhile. The request must not wait
+/// then, because a project loses its owner and its assignment along with its last spec.
+fn unloaded_spec(shared: &Shared, edit: &OwnerRequest) -> Option<SpecId> {
+    match edit {
+        OwnerRequest::Scale(scale) if !shared.cluster.is_loaded(&scale.spec) => Some(scale.spec),
+        _ => None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use conduct_model::{RequestId, SpecId};
 use conduct_node::{Command, CommandRejection, Reply};
-use conduct_sim::{Outcome, Request, Sim, millis, mins, new_spec, secs, trace};
+use conduct_sim::{Outcome, Request, Sim, micros, millis, mins, new_spec, secs, trace};
 
 fn scales(sim: &Sim, spec: SpecId) -> [Option<u32>; 3] {
     [0, 1, 2].map(|node| sim.desired_scale(node, spec))
@@ -78,6 +78,34 @@ fn unload_wins_over_concurrent_scale_and_stops_its_instances() {
             assert_eq!(sim.processes_on(&[0, 1, 2], web), 0);
             assert!((0..3).all(|node| !sim.has_spec(node, web)));
         }
+    }
+}
+
+#[test]
+fn a_scale_request_that_races_an_unload_gets_a_prompt_and_definite_reply() {
+    for (unloader, scaler, delay) in
+        (0..9).flat_map(|pair| (0..24).map(move |delay| (pair / 3, pair % 3, delay)))
+    {
+        let mut sim = Sim::with_seed(delay).start();
+        let web = sim.load(new_spec("web").scale(0));
+        sim.run(secs(1));
+
+        sim.request(unloader, web, Request::Unload);
+        sim.run(micros(delay * 250));
+        let sent_at = sim.now;
+        let scale = delay as u32 % 2;
+        let request = sim.request(scaler, web, Request::Scale(scale));
+        let outcome = sim.wait_for(request);
+        let is_definite = match &outcome {
+            Outcome::Rejected(reason) => reason.contains("is not loaded"),
+            outcome => *outcome == Outcome::Ok,
+        };
+        let took = sim.now.since(sent_at);
+        assert!(
+            is_definite && took < millis(200),
+            "n{unloader} n{scaler} {delay}: {outcome:?} after {took}"
+        );
+        sim.run(secs(5));
     }
 }
 
