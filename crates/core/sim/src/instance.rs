@@ -141,7 +141,7 @@ pub struct Instance {
     pub(crate) has_lost_power: bool,
     pub forked_at: SimTime,
     pub ready_at: Option<SimTime>,
-    /// Whether the node has accepted the instance's readiness signal.
+    /// Whether the instance's supervisor knows that it has started.
     pub(crate) is_ready_known: bool,
     /// Whether one of the instance's secrets has changed since it started.
     pub(crate) is_outdated: bool,

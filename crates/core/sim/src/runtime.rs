@@ -262,6 +262,8 @@ impl World {
             && instance.ready_at.is_none()
         {
             instance.ready_at = Some(self.now);
+            // The supervisor runs the health check itself, and remembers the result.
+            instance.is_ready_known = has_health_check;
             self.emit(node, &Fact::Ready(id));
             if self.bugs.has(Bug::UnaskedStop) {
                 self.schedule_instance_event(node, secs(10), move |world| {

@@ -151,6 +151,27 @@ fn quickly_restarted_daemon_adopts_its_instances() {
 }
 
 #[test]
+fn readiness_survives_a_daemon_that_is_killed_right_after_it() {
+    for (seed, delay) in (0..6).flat_map(|seed| (0..5).map(move |delay| (seed, millis(delay)))) {
+        let mut sim = Sim::with_seed(seed).start();
+        let spec = new_spec("web").behavior(|behavior| behavior.has_health_check = seed % 2 == 0);
+        let web = sim.load(spec.scale(0));
+        sim.ok(0, web, Request::Scale(1));
+        sim.until(secs(10), "the signal", |world| {
+            world.running_of(web).any(|(_, instance)| instance.ready_at.is_some())
+        });
+        sim.run(delay);
+
+        let before = sim.instances_on(&ALL, web);
+        let [(node, _)] = before[..] else { panic!("{before:?}") };
+        sim.kill_daemon(node);
+        sim.start_daemon(node);
+        sim.run(secs(90));
+        assert_eq!(sim.instances_on(&ALL, web), before, "seed {seed}, killed after {delay}");
+    }
+}
+
+#[test]
 fn long_daemon_outage_replaces_instances_without_surplus() {
     let mut sim = Sim::with_seed(2).start();
     let web = sim.load(new_spec("web").scale(3).per_node(2));
