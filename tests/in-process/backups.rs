@@ -221,6 +221,16 @@ fn a_restore_returns_a_project_to_the_saved_release_although_later_ones_exist() 
 }
 
 #[test]
+fn a_restore_starts_a_stopped_service_only_with_merge() {
+    let shop = Shop::start();
+    shop.up("v1", LENIENT, "").ok();
+    shop.run("backup shop.zip").ok();
+    shop.run("stop").ok();
+    shop.run("restore shop.zip").failed(5, "--merge");
+    assert!(shop.target().0.is_empty());
+}
+
+#[test]
 fn a_restore_changes_nothing_during_a_deployment() {
     let shop = Shop::start();
     shop.up("v1", STRICT, "").ok();

@@ -132,7 +132,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         warn_about_existing_volumes(&current, &desired, session);
     }
 
-    let impact = Impact::of(&steps, &items, &volumes);
+    let impact = Impact::of(&current, &steps, &items, &volumes);
     let has_changes = impact != Impact::Nothing;
     if mode == Mode::Restore && has_changes && !args.merge {
         check_cluster_is_unused(&current, &desired, impact)?;
@@ -275,9 +275,14 @@ enum Impact {
 }
 
 impl Impact {
-    fn of(steps: &[Step], items: &[PlannedItem], volumes: &[&SavedVolume]) -> Impact {
+    fn of(
+        current: &SavedState,
+        steps: &[Step],
+        items: &[PlannedItem],
+        volumes: &[&SavedVolume],
+    ) -> Impact {
         let replaces = items.iter().any(|planned| planned.effect == RestoreEffect::Replace);
-        if replaces || steps.iter().any(Step::overwrites) {
+        if replaces || steps.iter().any(|step| step.overwrites(current)) {
             Impact::Overwrites
         } else if steps.is_empty() && items.is_empty() && volumes.is_empty() {
             Impact::Nothing

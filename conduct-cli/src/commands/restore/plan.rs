@@ -40,9 +40,14 @@ impl Step {
     }
 
     /// Returns whether this restore step overwrites existing state: it unloads a bundle, or changes
-    /// a bundle whose instance count was set explicitly.
-    pub(super) fn overwrites(&self) -> bool {
-        self.unloads || self.before.as_ref().is_some_and(|bundle| bundle.scale.is_some())
+    /// one whose instance count was set explicitly. A stopped service of a deployed project has no
+    /// count, but was stopped on purpose too.
+    pub(super) fn overwrites(&self, current: &SavedState) -> bool {
+        let is_deployed = |spec: &SavedSpec| {
+            split_display_name(&spec.name).is_some_and(|(project, _)| has_project(current, project))
+        };
+        self.unloads
+            || self.before.as_ref().is_some_and(|spec| spec.scale.is_some() || is_deployed(spec))
     }
 }
 
@@ -170,7 +175,7 @@ mod tests {
         let rest = steps(&[bundle("a", Some(2)), bundle("b", None)], &desired, Mode::Restore);
         let names: Vec<&str> = rest.iter().map(|step| step.after.name.as_str()).collect();
         assert_eq!(names, ["b", "c"]);
-        assert!(!rest.iter().any(Step::overwrites));
+        assert!(!rest.iter().any(|step| step.overwrites(&SavedState::default())));
         assert_eq!(steps(&desired, &desired, Mode::Restore), []);
     }
 
