@@ -130,6 +130,16 @@ fn a_purge_succeeds_if_the_project_is_deployed_again_before_it_notices() {
 }
 
 #[test]
+fn a_diff_says_that_pruning_waits_for_a_running_job() {
+    let shop = Shop::start(1);
+    shop.start_second_migration();
+    let web = shop.0.push_tag("web", "one");
+    let text = format!("name: shop\nservices: {{web: {{image: '{web}', command: [serve]}}}}");
+    fs::write(shop.0.dir().join("compose.yaml"), text).unwrap();
+    assert!(shop.conduct("diff --prune").ok().contains("waits for the run that is in progress"));
+}
+
+#[test]
 fn a_job_has_one_name_while_its_next_version_runs() {
     let shop = Shop::start(1);
     shop.start_second_migration();

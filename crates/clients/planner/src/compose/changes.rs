@@ -10,6 +10,8 @@ use crate::errors::Error;
 use crate::pluralize;
 use crate::session::Session;
 
+const WAITS_FOR_JOB: &str = "waits for the run that is in progress";
+
 /// One entry in the output of `conduct diff -o json`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -40,10 +42,12 @@ pub async fn list_changes(
 
     for old in deployed(plan).filter(|old| plan.pruned.contains(&old.name)) {
         let mut change = new_change("remove", "service", &old.name);
-        change.is_disruptive = old.ready > 0;
-        change
-            .consequences
-            .extend((old.ready > 0).then(|| format!("stops {}", instances(old.ready))));
+        if old.is_job && is_running(old) {
+            change.consequences.push(WAITS_FOR_JOB.to_owned());
+        } else if old.ready > 0 {
+            change.is_disruptive = true;
+            change.consequences.push(format!("stops {}", instances(old.ready)));
+        }
         changes.push(change);
     }
     for step in &plan.steps {
@@ -158,10 +162,8 @@ async fn service_change(
             change.consequences.push("continues the deployment in progress".to_owned());
         }
         _ if service.is_job && service.replicas > 0 && step.action != ServiceAction::Update => {
-            if old.is_some_and(|old| {
-                old.state == ServiceState::Running || old.state == ServiceState::Starting
-            }) {
-                change.consequences.push("waits for the run that is in progress".to_owned());
+            if old.is_some_and(is_running) {
+                change.consequences.push(WAITS_FOR_JOB.to_owned());
             }
             change.consequences.push("runs to completion".to_owned());
         }
@@ -302,4 +304,8 @@ fn volume_changes(project: &str, plan: &Plan<'_>, session: &Session<'_>) -> Vec<
         }
     }
     changes
+}
+
+fn is_running(job: &ProjectService) -> bool {
+    matches!(job.state, ServiceState::Running | ServiceState::Starting)
 }
