@@ -1,9 +1,10 @@
 //! Checks that nodes agree on cluster membership and never declare a healthy node down.
 
 use conduct_model::{SortedMap, Uid};
-use conduct_node::{EventKind, Node, Status};
+use conduct_node::{EventKind, Node, QuarantineReason, Status};
 
 use super::rules::{Rules, convergence_deadline};
+use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::machine::index_of;
 use crate::time::{SimTime, secs};
@@ -91,8 +92,17 @@ impl Checker for NoFalseDown {
             other != node && other != victim && view.member_status(victim) == Some(Status::Down)
         });
         let is_good = world.network_healthy_for() >= HEALTHY_PERIOD;
-        (is_good && !is_old && was_healthy(node) && world.counted(was_healthy(victim)))
-            .then(|| format!("n{node} declared the healthy node n{victim} down"))
+        // A restarted daemon cannot rejoin without writing its generation to disk.
+        let cannot_rejoin = world.machines[victim].disk.fault != DiskFault::None
+            && world.view(victim).is_some_and(|view| {
+                view.quarantine.is_some_and(|own| own.reason == QuarantineReason::Starting)
+            });
+        (is_good
+            && !is_old
+            && !cannot_rejoin
+            && was_healthy(node)
+            && world.counted(was_healthy(victim)))
+        .then(|| format!("n{node} declared the healthy node n{victim} down"))
     }
 }
 

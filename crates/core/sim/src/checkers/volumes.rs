@@ -172,6 +172,17 @@ fn needs_operator(world: &World, recovery: &Recovery, id: &VolumeId) -> bool {
     world.volumes.damaged.contains(id) && has_usable_copy() != Some(true)
 }
 
+/// Like [`needs_operator`], for any of the volumes that fail over together with `id`.
+fn group_needs_operator(world: &World, recovery: &Recovery, id: &VolumeId) -> bool {
+    let volumes = world.view(recovery.healed[0]).map_or_default(|view| view.volumes);
+    let group = |id: &VolumeId| {
+        let name = volumes.get(id)?.decided.as_ref()?.replica.as_ref()?.group.clone()?;
+        Some((id.project.clone(), name))
+    };
+    let others = volumes.keys().filter(|other| group(id).is_some() && group(other) == group(id));
+    others.chain([id]).any(|member| needs_operator(world, recovery, member))
+}
+
 /// Time to delete the copy that a resync has made obsolete, including the interval between checks.
 const DELETION_TIMEOUT: SimTime = secs(2);
 
@@ -221,7 +232,7 @@ fn check_volumes_in_use(world: &World, recovery: &Recovery) -> Option<String> {
         let is_drained = |node| world.history.may_be_drained(node, world.now, SimTime::ZERO);
         let is_exempt = volumes.is_empty()
             || !is_fully_healed(world, recovery)
-            || volumes.iter().any(|volume| needs_operator(world, recovery, volume))
+            || volumes.iter().any(|volume| group_needs_operator(world, recovery, volume))
             || world.target_scales(*id, SimTime::ZERO).contains(0)
             || may_be_delayed(world, *id, spec)
             || world.all_nodes().into_iter().all(is_drained);
