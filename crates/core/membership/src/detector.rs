@@ -331,14 +331,14 @@ impl Membership {
         };
 
         let target = probe.target;
-        let has_relay_results = probe.relay_results > 0;
+        let relay_failures = probe.relay_results as usize;
         let reporters = probe.reporters.clone();
         let is_connecting = self.links.is_connecting_within(&target, now, timeout);
         if is_connecting || now < self.detector.grace_until {
             return;
         }
 
-        if !has_relay_results {
+        if relay_failures == 0 {
             self.detector.raise_health_score();
         }
         self.detector.consecutive_failures += 1;
@@ -348,6 +348,12 @@ impl Membership {
         }
         if self.detector.consecutive_failures >= 2 {
             self.check_quorum();
+        }
+
+        // Members that have just started know the target only from their disk, and never confirm a
+        // suspicion. Their failed probes on this node's behalf take the place of that.
+        if relay_failures >= self.timing.confirmations && self.is_own_suspect(&target) {
+            self.shorten_suspicions(|key| *key == target);
         }
 
         let suspects = self.own_suspect_count();
@@ -369,16 +375,17 @@ impl Membership {
     /// A timeout normally shrinks as other members confirm the failure, but those confirmations
     /// would never arrive. Members that are suspect themselves are not counted.
     fn shorten_unconfirmable_suspicions(&mut self) {
-        let live_count = self.members.live_count();
-        let wanted = self.timing.confirmations;
-        if live_count > self.own_suspect_count() + wanted {
-            return;
+        if self.members.live_count() <= self.own_suspect_count() + self.timing.confirmations {
+            self.shorten_suspicions(|_| true);
         }
+    }
 
-        let shortest = suspicion_timeout(&self.timing, live_count, wanted);
-        let suspicions =
-            self.failures.values_mut().filter_map(|failures| failures.suspicion.as_mut());
-        for suspicion in suspicions
+    fn shorten_suspicions(&mut self, is_selected: impl Fn(&NodeKey) -> bool) {
+        let shortest =
+            suspicion_timeout(&self.timing, self.members.live_count(), self.timing.confirmations);
+        let selected = self.failures.iter_mut().filter(|(key, _)| is_selected(key));
+        for suspicion in selected
+            .filter_map(|(_, failures)| failures.suspicion.as_mut())
             .filter(|suspicion| suspicion.own_probe_failed && suspicion.extended_at.is_none())
         {
             suspicion.deadline = suspicion.deadline.min(suspicion.started_at + shortest);

@@ -669,6 +669,9 @@ impl LocalInstances {
             shared.persistence.write(Entry::AcceptedVersion(&project), Some(&version));
             if self.strays.contains(&id) || shared.now.time < self.orphans_until {
                 InstanceReport::Orphaned
+            } else if self.closed.contains(&ClosedReason::DiskFailing) {
+                // Waiting for the disk would keep the instance's slot and the start gate occupied.
+                InstanceReport::Rejected(Rejection::Closed(ClosedReason::DiskFailing))
             } else {
                 InstanceReport::Unknown
             }
