@@ -96,7 +96,7 @@ pub(crate) struct Confirmation {
     archive_holders: SortedSet<NodeKey>,
     /// Voters that cannot store the spec archives that the write references.
     archive_failures: SortedSet<NodeKey>,
-    /// Voters that reported a disk failure.
+    /// Voters that answered the latest request with a disk failure.
     disk_failures: SortedSet<NodeKey>,
     /// When each voter was last asked to confirm the write.
     requested_at: SortedMap<NodeKey, Time>,
@@ -498,6 +498,8 @@ impl Confirmation {
         self.requested_at.retain(|voter, _| voter_set.others.contains(voter));
 
         let is_in_flight = |at: &Time| now.since(*at) < VOTER_TIMEOUT;
+        // A disk may recover at any time, so its voter is retried like one that did not answer.
+        self.disk_failures.retain(|voter| self.requested_at.get(voter).is_some_and(is_in_flight));
         let pending =
             self.requested_at.iter().filter(|(_, at)| is_in_flight(at)).map(|(node, _)| *node);
         let pending = pending.filter(|node| !self.disk_failures.contains(node));
@@ -529,9 +531,8 @@ impl Confirmation {
     /// Returns when the next outstanding voter request times out, or the overall deadline if that
     /// is earlier.
     fn next_due(&self, now: Time) -> Time {
-        let has_responded =
-            |voter: &NodeKey| self.confirmed.contains(voter) || self.disk_failures.contains(voter);
-        let outstanding = self.requested_at.iter().filter(|(voter, _)| !has_responded(voter));
+        let outstanding =
+            self.requested_at.iter().filter(|(voter, _)| !self.confirmed.contains(voter));
         let timeouts = outstanding.map(|(_, at)| *at + VOTER_TIMEOUT).filter(|due| *due > now);
         timeouts.chain([self.deadline]).min().unwrap_or(self.deadline)
     }
@@ -737,6 +738,21 @@ mod tests {
 
         confirms.pending.get_mut(&id).unwrap().record_ack(key(3), false);
         assert_eq!(progress(&mut confirms, 6_001), Some(Progress::Confirmed(3)));
+    }
+
+    #[test]
+    fn a_voter_whose_disk_failed_is_asked_again() {
+        let others = [key(1)];
+        let both = |nodes: &SortedSet<NodeKey>| nodes.len() == 2;
+        let voters = voter_set(&others, 2, &both);
+        let mut confirms = Confirmations::default();
+        let id = begin(&mut confirms, Vec::new());
+        assert_eq!(confirms.progress(at(0), id, &voters), Some(Progress::SendTo(vec![key(1)])));
+
+        confirms.pending.get_mut(&id).unwrap().disk_failures.insert(key(1));
+        assert_eq!(confirms.progress(at(1), id, &voters), Some(Progress::SendTo(vec![])));
+        assert_eq!(confirms.due(), at(2_000));
+        assert_eq!(confirms.progress(at(2_000), id, &voters), Some(Progress::SendTo(vec![key(1)])));
     }
 
     #[test]
