@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use conduct_api::{
-    MonitoringState, Project, ProjectChange, ProjectRelease, ProjectService, ReleaseKind,
-    ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
+    AwaitedJob, MonitoringState, Project, ProjectChange, ProjectRelease, ProjectService,
+    ReleaseKind, ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
 };
 use conduct_model::SortedMap;
 use serde_json::json;
@@ -222,7 +222,13 @@ pub(crate) async fn follow(
             session.command_in(name, "ps").await
         ),
     };
-    Err(failure.hint(hint).into())
+    let mut failure = failure.hint(hint);
+    if release.snapshot.is_some() && release.restores.is_none() {
+        let command = session.command_in(name, "rollback --with-data").await;
+        failure =
+            failure.hint(format_args!("Its changes to the data remain. To undo them: {command}"));
+    }
+    Err(failure.into())
 }
 
 /// Describes a finished rollback. It restores the release `number`, whose services can fail too.
@@ -322,7 +328,7 @@ pub(crate) async fn watch(
     let mut state = ReleaseState::Deploying;
     let mut checked_at = Instant::now();
     let mut has_quorum = true;
-    let mut awaited = None;
+    let mut before = ProjectRelease::default();
     loop {
         // A node without quorum still responds, but with stale data. The readiness check makes the
         // client fail over to another node.
@@ -386,13 +392,8 @@ pub(crate) async fn watch(
             session.output.note(&release.message);
         }
 
-        if std::mem::replace(&mut awaited, release.waits_for.clone()) != awaited
-            && let Some(job) = &awaited
-        {
-            let abort = session.command_in(name, "rollout abort").await;
-            session.output.note(format_args!("Release {} is {job}", release.number));
-            session.hint(format_args!("To stop the job and roll back: {abort}"));
-        }
+        report_wait(name, &before, &release, session).await?;
+        before = release.clone();
 
         let waits_for_removal =
             release.kind == ReleaseKind::Purge && state == ReleaseState::Succeeded;
@@ -413,6 +414,39 @@ pub(crate) async fn watch(
         });
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Says what a release has started or stopped waiting for, since it was in the state `before`.
+async fn report_wait(
+    project: &str,
+    before: &ProjectRelease,
+    release: &ProjectRelease,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    if before.waits_for != release.waits_for {
+        if let Some(job) = &before.waits_for
+            && let specs = session.bundles().await?
+            && specs.iter().any(|spec| spec.bundle_id == job.spec_id && spec.last_failure.is_some())
+        {
+            let logs = session.command_in(project, &format!("logs {}", job.service)).await;
+            let AwaitedJob { service, release, .. } = job;
+            session
+                .output
+                .warning(format_args!("{service} of release {release} has failed; see {logs}"));
+        }
+        if let Some(job) = &release.waits_for {
+            let abort = session.command_in(project, "rollout abort").await;
+            session.output.note(format_args!("Release {} is {job}", release.number));
+            session.hint(format_args!("To stop the job and roll back: {abort}"));
+        }
+    }
+    if let Some(step) = &release.data_step
+        && release.waits_for.is_none()
+        && (release.data_step != before.data_step || before.waits_for.is_some())
+    {
+        session.output.note(format_args!("Release {} is {step}", release.number));
+    }
+    Ok(())
 }
 
 /// Returns whether `purge` has succeeded, although the project exists because of a later release.

@@ -1046,7 +1046,8 @@ def regressions():
         lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
         drain all_off 0 all_off 1 all_off 2 lost_after_all_off 0 lost_after_all_off 1 second_fault
         primary_disk_fails primary_disk_hangs disk_fails_after_resync disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
-        verification_yields inspect random_data fast_writer space_returns restore_grows_first late_replica failover_during_resize resync_queue""")
+        verification_yields inspect random_data fast_writer space_returns restore_grows_first late_replica failover_during_resize resync_queue
+        data_rollback 10""")
 
 
 @under_writes
@@ -1206,6 +1207,86 @@ def restore_grows_first():
         assert capacity(file) > 500 * MIB, capacity(file)
         restore.result(600)
         conduct(f"volume remove fast/fast --copy {volume['copy']['epoch']} --yes")
+
+
+MIGRATING = """
+services:
+  db:
+    image: postgres:15
+    user: postgres
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        test -s $$PGDATA/PG_VERSION || initdb --auth trust --no-locale --no-sync --wal-segsize 1 -k
+        echo 'host all all all trust' > /tmp/hba
+        exec postgres -h 0.0.0.0 -c hba_file=/tmp/hba -c shared_buffers=8MB -c recovery_init_sync_method=syncfs
+    healthcheck: {test: pg_isready -h 127.0.0.1, interval: 30s, timeout: 60s, start_period: 10m}
+    volumes: ["data:/var/lib/postgresql/data"]
+    x-conduct: {conf: {start-timeout: 10m}}
+  migrate:
+    image: postgres:15
+    command: [sh, -ec, "psql -h db -U postgres -c 'STATEMENT'; exit STATUS"]
+    tmpfs: [/var/lib/postgresql/data]
+    depends_on: {db: {condition: service_healthy}}
+  web:
+    image: busybox
+    command: sleep 100000
+    stop_signal: KILL
+    environment: {CODE: "VERSION"}
+    volumes: ["uploads:/uploads"]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+volumes: {data: , uploads: }
+"""
+
+
+def data_rollback(size_mib):
+    """With default settings, a migration drops a column and fails. The user then rolls back with data."""
+    run = lambda args, check=True: conduct(f"-p shop {args}", check=check)
+    query = lambda text: run(f"exec db -- psql -U postgres -Atc '{text}'")
+
+    def release(version, statement, status=0):
+        (HOME / "shop.yaml").write_text(MIGRATING.replace("VERSION", str(version)).replace("STATEMENT", statement).replace("STATUS", str(status)))
+        return run("up -f shop.yaml --wait-timeout 800 2>&1", check=status == 0)
+
+    def timed_snapshot(*args):
+        task, seen = Task(release, *args), []
+        while task.is_alive():
+            if api(state_dir(1), "projects/shop")["releases"][-1].get("dataStep"):
+                seen.append(time.time())
+            time.sleep(0.1)
+        check_target(not seen or seen[-1] - seen[0] < 1, f"the release waited {seen[-1] - seen[0] if seen else 0:.1f} s for its snapshot")
+        return task.result()
+
+    pause_writers()
+    release(1, "CREATE TABLE users AS SELECT id, md5(id::text) AS email FROM generate_series(1, 1000) id; CREATE INDEX ON users (id)")
+    run(f"exec web -- {fill_command('/uploads', size_mib)}")
+    until("the volumes have replicas", healthy_volumes, timeout=1800)
+    rows = query("SELECT count(*), md5(string_agg(email, null ORDER BY id)) FROM users")
+
+    output = timed_snapshot(2, "ALTER TABLE users DROP email", 1)
+    assert "rollback --with-data" in output, output
+    run("exec web -- touch /uploads/late")
+    assert query("SELECT * FROM users WHERE id = 1") == "1", "an automatic rollback must not touch the data"
+
+    print(run("rollback --with-data --yes --wait-timeout 1800 2>&1"))
+    assert query("SELECT count(*), md5(string_agg(email, null ORDER BY id)) FROM users") == rows
+    assert run("exec web -- sh -c 'echo $CODE $(ls /uploads)'") == "1 file"
+    run("exec db -- pg_amcheck -U postgres --install-missing --heapallindexed -t users postgres")
+    until("the restored volumes have replicas", healthy_volumes, timeout=1800)
+
+    run("rollback --with-data --before 3 --yes --wait-timeout 1800")
+    assert run("exec web -- sh -c 'echo $(ls /uploads)'") == "file late"
+    assert run("volume export shop/uploads - | tar -t | sort | xargs") == "./ ./file ./late"
+    sh(f"mkdir -p {HOME}/files; echo imported > {HOME}/files/file")
+    run("volume import shop/uploads files --yes")
+    assert run("exec web -- cat /uploads/file") == "imported"
+    until("the imported volume has a replica", healthy_volumes, timeout=1800)
+
+    run("down")
+    for name in ["data", "uploads"]:
+        for copy in volumes()[name]["otherCopies"]:
+            run(f"volume remove shop/{name} --copy {copy['epoch']} --yes")
+        run(f"volume remove shop/{name} --no-snapshot --yes")
 
 
 def failover_during_resize():

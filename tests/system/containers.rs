@@ -175,14 +175,15 @@ fn isolate(command: &str) -> bool {
 }
 
 /// A private Docker engine for one test, and a `docker` wrapper script that connects to it.
-struct Engine {
+pub(crate) struct Engine {
     daemon: Child,
+    pub(crate) socket: String,
     docker: PathBuf,
 }
 
 impl Engine {
     /// Starts `dockerd`. If it cannot run here, marks the test as skipped and returns `None`.
-    fn start(dir: &Path) -> Option<Engine> {
+    pub(crate) fn start(dir: &Path) -> Option<Engine> {
         if !have("dockerd", "docker.io") || !have("docker", "docker.io") || !isolate("true") {
             return None;
         }
@@ -208,7 +209,7 @@ impl Engine {
             .stdout(Stdio::null())
             .stderr(File::create(&log).expect("a file"));
         let daemon = dockerd.spawn().expect("dockerd starts");
-        let mut engine = Engine { daemon, docker };
+        let mut engine = Engine { daemon, socket, docker };
 
         let is_running = eventually("the engine responds or has exited", || {
             if let Ok(Some(_)) = engine.daemon.try_wait() {
@@ -225,7 +226,7 @@ impl Engine {
         is_running.then_some(engine)
     }
 
-    fn run(&self, arguments: &[&str]) -> CommandOutput {
+    pub(crate) fn run(&self, arguments: &[&str]) -> CommandOutput {
         run(Command::new(&self.docker).args(arguments))
     }
 

@@ -45,6 +45,7 @@ mod joining;
 mod key_rotation;
 mod layers;
 mod leaving;
+mod moving_data;
 mod networks;
 mod node_failures;
 mod node_keys;

@@ -17,6 +17,7 @@ mod cp;
 mod create;
 mod deploy;
 mod diff;
+mod docker;
 mod domain;
 mod down;
 mod equivalents;

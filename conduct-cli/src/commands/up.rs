@@ -13,6 +13,7 @@ use conduct_model::{Restart, SortedMap};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::docker::{DockerProject, warn_about_empty_volumes};
 use super::tree::parse_args;
 use super::wait::next_exits;
 use crate::compose::{
@@ -74,7 +75,27 @@ pub(crate) struct Args {
     /// Keep redeploying services when their files change, like conduct watch
     #[arg(short, long, conflicts_with_all = ["detach", "no_start", "check", "dry_run"])]
     watch: bool,
-    /// Do not ask before deleting many files from a volume. This does not approve secret commands
+    /// Move the project from Docker, on this machine or another: copy its volumes while it still
+    /// serves, stop it, copy the changes, and deploy. After a failure, Docker starts again
+    #[arg(
+        long,
+        value_name = "ssh://HOST",
+        num_args = 0..=1,
+        default_missing_value = "",
+        value_parser = parse_docker_host,
+        conflicts_with_all = [
+            "no_wait", "no_start", "watch", "check", "dry_run", "abort_on_container_exit",
+            "abort_on_container_failure", "exit_code_from", "words", "preview",
+        ]
+    )]
+    import_from_docker: Option<String>,
+    /// Take a snapshot of all volumes first, even without copy-on-write, which can pause services
+    #[arg(long)]
+    snapshot: bool,
+    /// Do not take a snapshot before a release that may migrate data
+    #[arg(long, conflicts_with = "snapshot")]
+    no_snapshot: bool,
+    /// Do not ask before deleting many files from a volume, or before an import. This does not approve secret commands
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -101,6 +122,14 @@ pub(crate) struct Args {
     pub(super) plan: PlanOptions,
 }
 
+fn parse_docker_host(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || text.starts_with("ssh://") {
+        Ok(text.to_owned())
+    } else {
+        Err("expected ssh://HOST")
+    }
+}
+
 impl Args {
     pub(super) fn new(plan: &PlanOptions) -> Args {
         Args { plan: plan.clone(), wait_timeout: WAIT_SECONDS, ..Args::default() }
@@ -113,7 +142,9 @@ impl Args {
     }
 
     fn awaits_readiness(&self) -> bool {
-        self.wait || !(self.detach || self.no_wait || self.aborts())
+        self.wait
+            || self.import_from_docker.is_some()
+            || !(self.detach || self.no_wait || self.aborts())
     }
 }
 
@@ -212,7 +243,13 @@ async fn deploy(
         session.output.warning(mismatch.message);
     }
 
-    if is_up_to_date(&plan, files) {
+    let docker = match &args.import_from_docker {
+        Some(host) => {
+            Box::pin(DockerProject::find(host, project, &plan, args.yes, session)).await?
+        }
+        None => None,
+    };
+    if docker.is_none() && is_up_to_date(&plan, files) {
         for step in &plan.steps {
             session.output.note(format_args!("{}: unchanged", step.service.name));
         }
@@ -239,31 +276,16 @@ async fn deploy(
         }
         result => result?,
     }
-    create_volumes(project, session).await?;
 
-    let request = project_request(args, files, &plan);
-    let release: ProjectRelease =
-        retry(|| cluster.client.put(paths::PROJECT, &project.name, &request)).await?;
-
-    if args.no_wait {
-        let text = format!("Release {} of {} was accepted.\n", release.number, project.name);
-        session.report(&text, &json!(release))?;
-        let history = session.command_in(&project.name, "history").await;
-        session.hint(format_args!("Check its progress: {history}"));
-        return Ok(Exit::Done);
-    }
-
-    for name in plan.secrets.keys() {
-        session.output.note(format_args!("secret {}/{name}: new value", project.name));
-    }
-    for name in plan.generated_secrets.keys() {
-        session.output.note(format_args!("secret {}/{name}: generated", project.name));
-    }
-    let number = release.number;
-    if args.aborts() || release.is_first && !args.awaits_readiness() {
-        follow_until_started(&project.name, release, &plan, session).await?;
+    let number = if let Some(docker) = &docker {
+        Box::pin(move_from_docker(docker, args, files, &mut plan, session)).await?
     } else {
-        releases::follow(&project.name, release, session).await?;
+        warn_about_empty_volumes(project, &plan, session).await;
+        create_volumes(project, session).await?;
+        Box::pin(submit(args, files, &plan, session)).await?
+    };
+    if args.no_wait {
+        return Ok(Exit::Done);
     }
     if args.aborts() {
         return Ok(Exit::Done);
@@ -294,6 +316,79 @@ async fn deploy(
     }
     readiness?;
     wait_for_sizes(&project.name, &plan, args, session).await.map(|()| Exit::Done)
+}
+
+/// Requests the release, follows its deployment as far as `args` asks, and returns its number.
+async fn submit(
+    args: &Args,
+    files: &LoadedProject,
+    plan: &Plan<'_>,
+    session: &mut Session<'_>,
+) -> Result<u64, Error> {
+    let project = &files.project;
+    let client = session.client()?;
+    let request = project_request(args, files, plan);
+    let release: ProjectRelease =
+        retry(|| client.put(paths::PROJECT, &project.name, &request)).await?;
+
+    if args.no_wait {
+        let text = format!("Release {} of {} was accepted.\n", release.number, project.name);
+        session.report(&text, &json!(release))?;
+        let history = session.command_in(&project.name, "history").await;
+        session.hint(format_args!("Check its progress: {history}"));
+        return Ok(release.number);
+    }
+
+    for name in plan.secrets.keys() {
+        session.output.note(format_args!("secret {}/{name}: new value", project.name));
+    }
+    for name in plan.generated_secrets.keys() {
+        session.output.note(format_args!("secret {}/{name}: generated", project.name));
+    }
+    let number = release.number;
+    if args.aborts() || release.is_first && !args.awaits_readiness() {
+        follow_until_started(&project.name, release, plan, session).await?;
+    } else {
+        releases::follow(&project.name, release, session).await?;
+    }
+    Ok(number)
+}
+
+/// Imports the volumes and deploys the release. If either fails, Docker serves the project again.
+async fn move_from_docker<'p>(
+    docker: &DockerProject,
+    args: &Args,
+    files: &'p LoadedProject,
+    plan: &mut Plan<'p>,
+    session: &mut Session<'_>,
+) -> Result<u64, Error> {
+    let project = &files.project;
+    let guard = docker.import(session).await?;
+    // The plan has the files of mounted directories as they were while Docker still wrote to them.
+    if project
+        .services
+        .iter()
+        .flat_map(|service| service.volumes.values())
+        .any(|volume| volume.seed.is_some())
+    {
+        *plan = Plan::new(project, &args.plan, session).await?;
+        load_and_unpack(plan, session).await?;
+    }
+    create_volumes(project, session).await?;
+    guard.hand_over()?;
+
+    let result = submit(args, files, plan, session).await;
+    // After an interruption or a lost connection, the release may still succeed.
+    let has_failed = match &result {
+        Ok(_) => false,
+        Err(Error::Failure(failure)) => failure.exit == Exit::Failed,
+        Err(Error::Client(error)) => error.status().is_some_and(|status| status < 500),
+    };
+    if has_failed && let Err(error) = docker.resume(session).await {
+        let reason = session.explain(error).message;
+        session.output.warning(format_args!("could not start the Docker project again: {reason}"));
+    }
+    result
 }
 
 /// Loads the services that the cluster lacks, and unpacks the images that replace running ones.
@@ -639,6 +734,7 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
         commit: files.dir.as_deref().and_then(crate::git::commit),
         env_files: Some(files.env_files.clone()),
         stop_timeout_seconds: args.timeout.seconds,
+        snapshot: (args.snapshot || args.no_snapshot).then_some(args.snapshot),
     }
 }
 

@@ -7,7 +7,7 @@ mod drain;
 mod list;
 mod reboot;
 mod remove;
-mod ssh;
+pub(super) mod ssh;
 mod token;
 mod undrain;
 

@@ -120,6 +120,25 @@ pub(super) fn run_parallel<M: Sync, T: Send>(
     results
 }
 
+/// Builds the command that runs a script on a remote machine, or else on this one.
+pub(crate) fn script_command(destination: Option<&str>, script: &str) -> Command {
+    // The login shell is unknown, and some shells reject newlines inside quotes.
+    let script = format!("{PRELUDE}{}", script.trim().replace('\n', "; "));
+    let Some(destination) = destination else {
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]);
+        return command;
+    };
+
+    let mut command = Command::new("ssh");
+    command.args(["-T", "-o", "ConnectTimeout=20", "-o", "ServerAliveInterval=15"]);
+    if !io::stdin().is_terminal() {
+        command.args(["-o", "BatchMode=yes"]);
+    }
+    command.args(["--", destination, &format!("sh -c {}", quote(&script))]);
+    command
+}
+
 /// Runs a script on a remote machine and returns its stdout.
 ///
 /// `send` writes to the script's stdin. Pass secrets that way, because command-line arguments are
@@ -132,16 +151,7 @@ pub(super) fn ssh(
     on_stderr: &dyn Fn(&str),
 ) -> Result<String, Failure> {
     let context = format!("could not {action} {destination}");
-    let mut command = Command::new("ssh");
-    command.args(["-T", "-o", "ConnectTimeout=20", "-o", "ServerAliveInterval=15"]);
-    if !io::stdin().is_terminal() {
-        command.args(["-o", "BatchMode=yes"]);
-    }
-
-    // The login shell is unknown, and some shells reject newlines inside quotes.
-    let script = format!("{PRELUDE}{}", script.trim().replace('\n', "; "));
-    command.args(["--", destination, &format!("sh -c {}", quote(&script))]);
-
+    let mut command = script_command(Some(destination), script);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.or_fail(Exit::Failed, "could not run ssh")?;
     let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());

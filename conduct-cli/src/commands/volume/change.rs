@@ -94,14 +94,24 @@ pub(crate) async fn apply_change(
     change: &VolumeChange,
 ) -> Result<ChangeOutcome, Error> {
     let client = session.client()?;
-    let mut volume = session.request(client.change_volume(id, change)).await?;
+    let volume = session.request(client.change_volume(id, change)).await?;
     let target = match (&volume.next_copy, &volume.copy) {
         (Some(next), _) => next.clone(),
         // Switching to an existing copy can finish before the response is sent.
         (None, Some(current)) if change.copy.is_some() => current.clone(),
         (None, _) => return Ok(ChangeOutcome::new(volume)),
     };
+    follow_change(session, volume, &target).await
+}
 
+/// Waits until a volume and its instances use the copy `target`.
+pub(super) async fn follow_change(
+    session: &mut Session<'_>,
+    mut volume: Volume,
+    target: &VolumeLocation,
+) -> Result<ChangeOutcome, Error> {
+    let client = session.client()?;
+    let id = &volume.id.clone();
     let started_at = Instant::now();
     let initially_ready = ready(&volume);
     let mut last_ready = started_at;

@@ -4,6 +4,7 @@ pub(super) mod change;
 mod clone;
 mod recover;
 pub(super) mod snapshots;
+pub(super) mod tar;
 
 use conduct_api::{
     NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUsage,
@@ -105,7 +106,16 @@ enum Action {
     /// The data is copied, so the node temporarily needs space for both volumes. Earlier snapshots
     /// keep the old name and are deleted after 7 days.
     Rename(clone::NameArgs),
-    /// Cancel a move, restore or rename, leaving the volume unchanged
+    /// Fill a volume from a directory or a tar archive
+    ///
+    /// Keeps owners, modes, links, extended attributes and holes. The volume changes only once all data
+    /// has arrived. Replaced data remains on its node as an unused copy until you remove it.
+    Import(tar::ImportArgs),
+    /// Copy a volume's files to a directory or a tar archive
+    ///
+    /// With copy-on-write snapshots, the volume can stay in use. Otherwise, stop its services first.
+    Export(tar::ExportArgs),
+    /// Cancel a move, restore, import or rename, leaving the volume unchanged
     Cancel(VolumeArg),
     /// Delete a volume that no running service uses
     ///
@@ -236,6 +246,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Action::Clone { names, snapshot, node } => {
             clone::clone(session, names, snapshot.as_deref(), node.clone()).await?
         }
+        Action::Import(args) => {
+            let imported;
+            (imported, replaced) = Box::pin(tar::import(args, session)).await?;
+            imported
+        }
+        Action::Export(args) => return Box::pin(tar::export(args, session)).await,
         Action::Rename(names) => clone::rename(session, names).await?,
         Action::Cancel(named) => {
             let id = named.resolve(session)?.to_string();

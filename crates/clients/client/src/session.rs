@@ -40,7 +40,25 @@ impl Client {
             component: component.map(str::to_owned),
             action: serde_json::to_string(action).expect("actions serialize to JSON"),
         };
-        let request = Request::new(Method::POST, self.path(paths::SESSION, bundle)?).query(&query);
+        self.switch_protocols(
+            Request::new(Method::POST, self.path(paths::SESSION, bundle)?).query(&query),
+        )
+        .await
+    }
+
+    /// Opens a session that imports or exports a volume, depending on `route`.
+    pub async fn open_volume_session(
+        &self,
+        route: &str,
+        volume: &str,
+    ) -> Result<(SessionSender, SessionReceiver), ClientError> {
+        self.switch_protocols(Request::new(Method::POST, self.path(route, volume)?)).await
+    }
+
+    async fn switch_protocols(
+        &self,
+        request: Request,
+    ) -> Result<(SessionSender, SessionReceiver), ClientError> {
         let request = request.header("Connection", "upgrade").header("Upgrade", SESSION_PROTOCOL);
 
         let response = self.send(&request).await?;

@@ -194,6 +194,12 @@ impl Node {
                 shared.publish_about(EventSubject { spec, ..EventSubject::default() }, kind);
                 Some(Reply::Done)
             }
+            Command::RecordSnapshot { project, record, outcome } => {
+                self.write_rejection().or_else(|| {
+                    self.record_snapshot(&project, record, outcome);
+                    Some(Reply::Done)
+                })
+            }
             Command::Traffic(counts) => {
                 let mut projects: SortedMap<ProjectName, Vec<_>> = SortedMap::new();
                 for (spec, traffic) in counts {

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_model::runtime::{ComponentKind, Descriptor, RuntimeEvent, RuntimeOrder};
 use conduct_model::{
-    Digest, InstanceId, NodeKey, ProjectName, RequestId, Resources, Roles, SortedSet, SpecId, Time,
-    TimeSpan, TraceResponse, Traffic, TunnelEndpoint, VolumeId, WallTime,
+    Digest, InstanceId, NodeKey, ProjectName, RequestId, Resources, Roles, SortedMap, SortedSet,
+    SpecId, Time, TimeSpan, TraceResponse, Traffic, TunnelEndpoint, VolumeId, VolumeName, WallTime,
 };
-use conduct_scheduler::{LoadSample, RoleMatching};
+use conduct_scheduler::{DataSource, LoadSample, RoleMatching};
 use conduct_state::codec;
 use serde::{Deserialize, Serialize};
 
@@ -471,7 +471,12 @@ pub enum Command {
     /// Report the result of a volume snapshot. `outcome` holds a human-readable message for both
     /// success and failure.
     ReportSnapshot { volume: VolumeId, spec: Option<SpecId>, outcome: Result<String, String> },
+    /// Record the snapshot that the release with the given record ID waits for.
+    RecordSnapshot { project: ProjectName, record: RequestId, outcome: SnapshotOutcome },
 }
+
+/// The time of a snapshot and where each volume's data is stored, or why it has failed.
+pub type SnapshotOutcome = Result<(WallTime, SortedMap<VolumeName, DataSource>), String>;
 
 impl Command {
     /// Returns a command that creates or replaces a named object.

@@ -9,7 +9,7 @@ use conduct_model::{
     ServiceChange, SortedMap, SortedSet, SpecId, TargetService, WallTime, plan,
 };
 use conduct_scheduler::{
-    DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule,
+    DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule, SnapshotState,
 };
 
 use crate::admission::{check_members, rollout_in_progress_error};
@@ -55,10 +55,12 @@ impl View {
             ProjectChange::Start(names) => draft.start(ReleaseKind::Start, names)?,
             ProjectChange::Restart(names) => draft.start(ReleaseKind::Restart, names)?,
             ProjectChange::Rollback { service, to } => draft.roll_back(service.as_deref(), *to)?,
+            ProjectChange::RollbackWithData { before } => draft.roll_back_with_data(*before)?,
             ProjectChange::Down => draft.remove_all(ReleaseKind::Down),
             ProjectChange::Purge => draft.remove_all(ReleaseKind::Purge),
         }
 
+        draft.plan_snapshot(&edit.change);
         let mut release = draft.finish()?;
         if let Some(timeout) = edit.stop_timeout {
             let selected = release.services.keys().filter(|name| edit.change.selects(name));
@@ -106,6 +108,11 @@ impl<'v> Draft<'v> {
         }
 
         let mut history = view.objects.releases(project);
+        if history.0.values().any(|open| open.finished.is_none() && open.restores.is_some()) {
+            return Err(AdmissionError::InProgress(format!(
+                "{project} is rolling back its data\nwait for it, or cancel it: conduct rollout abort"
+            )));
+        }
         let mut running = view.services(project);
         let deployment = view.deployments.get(project);
         let last = history.0.keys().last().max(deployment.map(|state| &state.release));
@@ -153,6 +160,7 @@ impl<'v> Draft<'v> {
         release.rolls_back = base.rolls_back;
         release.deadline = base.deadline;
         release.reverts = base.reverts;
+        release.snapshot.clone_from(&base.snapshot);
     }
 
     /// Returns a service of a finished release as it runs now, which can differ after a failure or a
@@ -348,7 +356,11 @@ impl<'v> Draft<'v> {
         self.set_kind(kind);
     }
 
-    fn roll_back(&mut self, service: Option<&str>, to: Option<u64>) -> Result<(), AdmissionError> {
+    pub(crate) fn roll_back(
+        &mut self,
+        service: Option<&str>,
+        to: Option<u64>,
+    ) -> Result<(), AdmissionError> {
         if to.is_none() && self.is_rolling_back {
             return Err(AdmissionError::InProgress(format!(
                 "{} is already rolling back a failed release\nsee its status: conduct history",
@@ -399,6 +411,7 @@ impl<'v> Draft<'v> {
     pub(crate) fn start_rollback(&mut self, target: &Release) {
         self.set_kind(ReleaseKind::Rollback(target.number));
         self.release.rolls_back = true;
+        self.release.snapshot = SnapshotState::None;
         self.release.deadline = target.deadline;
         self.release.commit.clone_from(&target.commit);
         self.release.env_files.clone_from(&target.env_files);

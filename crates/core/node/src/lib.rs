@@ -48,6 +48,7 @@ mod restore;
 mod scales;
 mod secrets;
 mod shared;
+mod snapshots;
 mod subnets;
 mod sync;
 mod view;
@@ -65,20 +66,20 @@ pub use conduct_membership::Status;
 pub use conduct_model::ServiceChange;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, Recreate, covers, matches};
 pub use conduct_scheduler::{
-    AutoscaleDecision, Autoscaling, Cause, CopyState, CronPolicy, Decision, Deployment,
-    DeploymentFailure, DeploymentResult, DeploymentStage, InstanceState, LoadSample, Location,
-    NEARBY_MAX, Operation, OperationKind, Policies, Progress, ProjectService, Release, ReleaseId,
-    ReleaseKind, RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure,
-    RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule, ScheduleControl, ServiceFailure,
-    SingleCopy, Stage, StopReason, Verdict, Volume, VolumeAction, VolumeFailure, VolumeReplica,
-    VolumeRequest,
+    AutoscaleDecision, Autoscaling, Cause, CopyState, CronPolicy, DataSnapshot, DataSource,
+    Decision, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage, InstanceState,
+    LoadSample, Location, NEARBY_MAX, Operation, OperationKind, Policies, Progress, ProjectService,
+    Release, ReleaseId, ReleaseKind, RestoreStage, RoleMatching, Rollout, RolloutAction,
+    RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule,
+    ScheduleControl, ServiceFailure, SingleCopy, SnapshotState, Stage, StopReason, Verdict, Volume,
+    VolumeAction, VolumeFailure, VolumeReplica, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
 pub use driver::{
     ArchiveEvent, ArchiveOrder, ClientHandle, Command, CommandRejection, Config, Effect,
     ExitReason, FetchFailure, ForceMajority, GoneReason, HeldLease, Input, LeasePriority,
-    LinkEvent, LinkOrder, Load, Profile, QuarantineStatus, Reply, Request, Write,
+    LinkEvent, LinkOrder, Load, Profile, QuarantineStatus, Reply, Request, SnapshotOutcome, Write,
 };
 pub use event::{Event, EventKind, QuarantineReason};
 pub use node::Node;
@@ -87,7 +88,7 @@ pub use persistence::{
     state_on_disk,
 };
 pub use quotas::QuotaRequest;
-pub use requests::{AdmissionError, Definition, Edit, ProjectChange};
+pub use requests::{AdmissionError, Definition, Edit, ProjectChange, SnapshotChoice};
 pub use scales::stored_scale;
 pub use view::{
     DesiredView, InstanceView, MemberView, SpecDiagnosis, SpecView, View, ViewFingerprint,

@@ -28,9 +28,18 @@ impl Node {
             }
             ProjectWrite::Result(request, result) => {
                 let name = rollout_name(project, request);
-                if let Some(release) =
+                if let Some(mut release) =
                     objects.get::<Release>(&name).filter(|release| release.finished.is_none())
                 {
+                    // The replaced data lets the user undo a rollback with data.
+                    if let Some(assignment) = self.shared.cluster.assignments.get(project)
+                        && let Some(deployment) = &assignment.deployment
+                        && deployment.release.record == request
+                        && let Some(copies) = deployment.replaced_copies()
+                    {
+                        release.snapshot =
+                            objects.releases(project).describe_data(release.at, copies.clone());
+                    }
                     if release.kind.is_down() && result == DeploymentResult::Succeeded {
                         self.remove_claims(project, request);
                     }

@@ -78,6 +78,21 @@ pub enum ProjectChange {
     },
     Down,
     Purge,
+    /// Returns code and data to their state before the given release, by default the latest one that
+    /// deployed new code.
+    RollbackWithData {
+        before: Option<u64>,
+    },
+}
+
+/// Whether a release begins with a snapshot of the project's volumes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum SnapshotChoice {
+    /// If it may migrate data, and only of the volumes that can be captured instantly.
+    #[default]
+    Auto,
+    Always,
+    Never,
 }
 
 /// What `conduct up` has read from the Compose files.
@@ -92,6 +107,7 @@ pub struct Definition {
     pub commit: Option<String>,
     /// `None` keeps the env files of the current release.
     pub env_files: Option<Vec<String>>,
+    pub snapshot: SnapshotChoice,
 }
 
 impl ProjectChange {
@@ -111,7 +127,9 @@ impl ProjectChange {
             ProjectChange::Rollback { service, .. } => {
                 service.as_ref().is_none_or(|service| service == name)
             }
-            ProjectChange::Down | ProjectChange::Purge => true,
+            ProjectChange::Down | ProjectChange::Purge | ProjectChange::RollbackWithData { .. } => {
+                true
+            }
         }
     }
 

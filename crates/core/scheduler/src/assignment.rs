@@ -226,6 +226,38 @@ pub struct Deployment {
     /// The replicas that had anonymous volumes when the deployment started, with their service and
     /// node. A rollback returns to those volumes.
     pub previous_replicas: Vec<(String, Replica, NodeKey)>,
+    pub restore: Option<DataRestore>,
+}
+
+/// Where the earlier contents of a volume are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum DataSource {
+    /// The volume's snapshot with this time.
+    Snapshot(Arc<str>),
+    /// A copy of the volume that a restore has replaced.
+    Copy(VolumeEpoch),
+}
+
+/// The restore with which a rollback of code and data begins. The project controller and the volume
+/// controller take turns to advance it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DataRestore {
+    pub sources: SortedMap<VolumeName, DataSource>,
+    pub stage: RestoreStage,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RestoreStage {
+    Requested,
+    /// New copies of the volumes are being built, while the services keep running.
+    Copying,
+    Stopping,
+    /// All services have stopped. The volumes switch together once nothing else uses them.
+    Stopped,
+    /// The volumes have switched. Contains the copies that they used before.
+    Done(SortedMap<VolumeName, DataSource>),
+    /// No volume has changed.
+    Failed(VolumeName, VolumeFailure),
 }
 
 /// The monitoring state of one release.
@@ -289,6 +321,9 @@ pub enum DeploymentFailure {
         before: RequestCounts,
         after: RequestCounts,
     },
+    /// The snapshot before the release could not be taken, for the given reason.
+    Snapshot(Arc<str>),
+    Restore(VolumeId, VolumeFailure),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -1007,6 +1042,7 @@ impl Deployment {
             changes: 0,
             watches: SortedMap::new(),
             previous_replicas: Vec::new(),
+            restore: None,
         }
     }
 
@@ -1017,6 +1053,14 @@ impl Deployment {
 
     pub const fn is_rolling_back(&self) -> bool {
         matches!(self.stage, DeploymentStage::RollingBack(_))
+    }
+
+    /// Returns the copies that the release has replaced, once it has restored the volumes.
+    pub fn replaced_copies(&self) -> Option<&SortedMap<VolumeName, DataSource>> {
+        match &self.restore.as_ref()?.stage {
+            RestoreStage::Done(copies) => Some(copies),
+            _ => None,
+        }
     }
 
     /// Returns the result of a recent release, or `None` if it is unfinished or unknown.
@@ -1032,6 +1076,7 @@ impl Deployment {
     /// slots, or eight while it is in progress.
     fn size_in_slots(&self) -> usize {
         (self.specs.len() + self.previous_replicas.len()).div_ceil(2)
+            + self.restore.as_ref().map_or(0, |restore| 2 * restore.sources.len())
             + 4 * (self.steps.len() + self.active_steps().count() + self.earlier.len() + 1)
     }
 }

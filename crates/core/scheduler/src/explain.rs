@@ -349,6 +349,13 @@ impl DeploymentFailure {
                 format!("the new value of the secret {name} is lost")
             }
             DeploymentFailure::Aborted => "the release was aborted".to_owned(),
+            DeploymentFailure::Snapshot(reason) => format!(
+                "the snapshot before the release failed: {reason}. To deploy without one: conduct \
+                 up --no-snapshot"
+            ),
+            DeploymentFailure::Restore(volume, failure) => {
+                format!("no volume was restored: {}", failure.describe(volume, node))
+            }
             DeploymentFailure::Errors { route, before, after } => format!(
                 "{} of {} requests to {route} failed (before the release: {} of {})",
                 after.errors, after.requests, before.errors, before.requests

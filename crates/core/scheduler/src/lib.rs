@@ -47,12 +47,13 @@ mod volume_access;
 
 pub use assignment::{
     AppliedScale, AssignedInstance, Assignment, AutoscaleDecision, Cause, ComponentKinds,
-    Deployment, DeploymentFailure, DeploymentResult, DeploymentStage, DeploymentStep, DesiredSpec,
-    DesiredState, Epoch, LoadId, Location, Operation, OperationKind, Phase, PlannedSpec, Progress,
-    Recreate, ReleaseId, Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run,
-    RunState, Runs, Scale, ScaleChange, ServiceFailure, SingleCopy, Slot, SlotContent, SlotId,
-    Stage, StartedJob, StopReason, Switchover, Termination, Verdict, Version, Volume,
-    VolumeDecision, VolumeFailure, VolumeFilter, VolumeReplica, Watch, spec_hash,
+    DataRestore, DataSource, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage,
+    DeploymentStep, DesiredSpec, DesiredState, Epoch, LoadId, Location, Operation, OperationKind,
+    Phase, PlannedSpec, Progress, Recreate, ReleaseId, Requirements, RestoreStage, Rollout,
+    RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Scale, ScaleChange,
+    ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StartedJob, StopReason,
+    Switchover, Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure, VolumeFilter,
+    VolumeReplica, Watch, spec_hash,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{
@@ -67,9 +68,10 @@ pub use ownership::{
 pub use placement::{Neighbors, NewInstance, place, shortage};
 pub use quotas::{Amounts, Excess, Measure, Quota, competes, covers, matches};
 pub use requests::{
-    Autoscaling, CronPolicy, LoadSample, Policies, ProjectRequests, ProjectService, ProjectWrite,
-    Release, ReleaseKind, Requests, RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests,
-    Schedule, ScheduleControl, VolumeAction, VolumeRequest, VolumeRequests, WatchRequest,
+    Autoscaling, CronPolicy, DataSnapshot, LoadSample, Policies, ProjectRequests, ProjectService,
+    ProjectWrite, Release, ReleaseKind, Requests, RolloutAction, RolloutCommand, RolloutEnd,
+    RolloutRequests, Schedule, ScheduleControl, SnapshotState, VolumeAction, VolumeRequest,
+    VolumeRequests, WatchRequest,
 };
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
 pub use volume_access::current_epochs;

@@ -9,8 +9,8 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    DeploymentFailure, DeploymentResult, Recreate, ReleaseId, RolloutRequest, RolloutResult,
-    Verdict,
+    DataSource, DeploymentFailure, DeploymentResult, Recreate, ReleaseId, RolloutRequest,
+    RolloutResult, Verdict,
 };
 
 /// The pending operator requests for one project.
@@ -32,7 +32,7 @@ pub struct Requests {
 // Projects.
 
 /// One version of a whole project. Only the project's owner writes it, and afterward adds nothing but
-/// `finished` and `verdict`.
+/// `finished`, `verdict` and the result of `snapshot`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Release {
     /// Release number, starting at 1. A higher number supersedes a lower one.
@@ -71,6 +71,32 @@ pub struct Release {
     pub reverts: Option<u64>,
     /// Distinguishes the project from a purged one with the same name. Each release inherits it.
     pub project_created_at: Option<WallTime>,
+    pub snapshot: SnapshotState,
+    /// For a rollback with data, the number of the release whose snapshot it restores, and that
+    /// snapshot.
+    pub restores: Option<(u64, DataSnapshot)>,
+}
+
+/// The snapshot of a project's volumes that precedes a release.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum SnapshotState {
+    #[default]
+    None,
+    /// The deployment waits for the snapshot. Unless it is required, it leaves out the volumes that
+    /// cannot be captured instantly.
+    Pending {
+        is_required: bool,
+    },
+    Taken(DataSnapshot),
+    Failed(Arc<str>),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DataSnapshot {
+    /// The last release that had succeeded, whose code belongs to this data.
+    pub release: u64,
+    pub at: WallTime,
+    pub volumes: SortedMap<VolumeName, DataSource>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -263,6 +289,8 @@ impl Release {
             verdict: None,
             reverts: None,
             project_created_at: None,
+            snapshot: SnapshotState::None,
+            restores: None,
         }
     }
 

@@ -8,7 +8,7 @@ use conduct_model::{
 };
 use conduct_node::{
     Command, Definition, DeploymentResult, Edit, ProjectChange, ProjectService, Release, ReleaseId,
-    Secret, ServiceChange, View,
+    Secret, ServiceChange, SnapshotChoice, View,
 };
 
 use crate::bugs::Bug;
@@ -150,6 +150,7 @@ impl World {
             deadline: DEADLINE,
             commit: None,
             env_files: None,
+            snapshot: SnapshotChoice::Auto,
         }
     }
 

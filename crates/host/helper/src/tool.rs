@@ -11,11 +11,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use nix::libc;
+use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
-use crate::isolation::{Access, confine};
+use crate::isolation::{Access, confine, create_user_namespace, with_context};
+use crate::process::switch_user;
 
 const SPEC_VARIABLE: &str = "CONDUCT_TOOL";
 
@@ -54,6 +57,8 @@ pub struct Tool {
     pub readable: Vec<PathBuf>,
     pub writable: Vec<PathBuf>,
     pub working_dir: PathBuf,
+    /// The first host ID and the number of IDs of a user namespace, in which the binary runs as root.
+    pub user_ids: Option<(u32, u32)>,
 }
 
 impl Tool {
@@ -78,6 +83,11 @@ impl Tool {
     }
 
     fn exec(self, args: &[OsString]) -> io::Result<!> {
+        let create = |(first, count)| {
+            umask(Mode::from_bits_truncate(0o022));
+            create_user_namespace(&format!("0 {first} {count}"), CloneFlags::empty(), "user")
+        };
+        let users = with_context("create a user namespace", self.user_ids.map(create).transpose())?;
         if self.is_confined {
             let system = SYSTEM_PATHS.iter().map(PathBuf::from).filter(|path| path.exists());
             let readable = system.chain([self.program.clone()]).chain(self.readable);
@@ -85,8 +95,13 @@ impl Tool {
             let paths = paths.chain(self.writable.into_iter().map(|path| (path, Access::Write)));
             confine(&paths.collect::<Vec<_>>())?;
         }
+        std::env::set_current_dir(self.working_dir)?;
+        if let Some(namespace) = users {
+            setns(namespace, CloneFlags::CLONE_NEWUSER)?;
+            switch_user(0)?;
+        }
         prctl::set_pdeathsig(Signal::SIGKILL)?;
-        Err(Command::new(self.program).args(args).current_dir(self.working_dir).exec())
+        Err(Command::new(self.program).args(args).exec())
     }
 }
 

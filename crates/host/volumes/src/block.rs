@@ -175,6 +175,11 @@ fn refresh_loop_size(device: &Path) -> io::Result<()> {
     run("losetup", "--set-capacity", &[device]).map(drop)
 }
 
+pub(crate) fn has_snapshot(image: &Path) -> io::Result<bool> {
+    let prefix = format!("{}-snapshot-", origin_name(image)?);
+    Ok(mappings()?.iter().any(|(name, _)| name.starts_with(&prefix)))
+}
+
 /// Finishes what a killed daemon may have left half done on the devices of `image`.
 pub(crate) fn recover(image: &Path) -> io::Result<()> {
     let origin = origin_name(image)?;

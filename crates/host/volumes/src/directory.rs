@@ -304,7 +304,7 @@ impl CopyDir {
     }
 
     pub(crate) fn has_snapshot(&self) -> io::Result<bool> {
-        is_mount_point(&self.snapshot_mount_point())
+        block::has_snapshot(&self.image())
     }
 
     /// Mounts a snapshot of the image, which replays its journal, and returns its data directory.

@@ -4,11 +4,12 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_io::tasks::blocking;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
 use crate::block::{BlockDevice, activate_snapshots, lock_devices};
 use crate::directory::{CopyDir, reserve};
@@ -16,25 +17,55 @@ use crate::disk::available_bytes;
 
 /// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
 const STORE_BYTES_MIN: u64 = 16 << 20;
+/// Each snapshot of a volume slows down its writes, and reserves disk space.
+const SNAPSHOTS_MAX: usize = 4;
 
-/// A mounted snapshot of a volume. Writes to the volume are slower until it is dropped.
+/// A snapshot of a volume. Writes to the volume are slower until it is dropped.
 pub struct VolumeSnapshot {
-    data: PathBuf,
     pause: Duration,
-    mount: Option<Mount>,
+    slots: Arc<SnapshotSlots>,
+    device: Option<SnapshotDevice>,
 }
 
-struct Mount {
+/// Limits the snapshots of one volume copy.
+pub(crate) struct SnapshotSlots {
+    devices: Arc<Semaphore>,
+    /// All snapshots use the same mount point, because restic recognizes unchanged files by path.
+    mount_point: Arc<Mutex<()>>,
+}
+
+impl Default for SnapshotSlots {
+    fn default() -> SnapshotSlots {
+        SnapshotSlots {
+            devices: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            mount_point: Arc::default(),
+        }
+    }
+}
+
+struct SnapshotDevice {
     dir: CopyDir,
     device: BlockDevice,
-    /// Keeps the volume's next snapshot from using the mount point.
-    _lock: OwnedMutexGuard<()>,
+    mount_point: Option<OwnedMutexGuard<()>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl VolumeSnapshot {
-    /// Captures all volumes at one instant. This call blocks.
-    pub(crate) fn take(
-        volumes: Vec<(CopyDir, OwnedMutexGuard<()>)>,
+    /// Captures all volumes at one instant.
+    pub(crate) async fn take(
+        volumes: Vec<(CopyDir, Arc<SnapshotSlots>)>,
+    ) -> io::Result<Vec<VolumeSnapshot>> {
+        let mut permits = Vec::new();
+        for (_, slots) in &volumes {
+            permits
+                .push(Arc::clone(&slots.devices).acquire_owned().await.map_err(io::Error::other)?);
+        }
+        blocking(move || VolumeSnapshot::activate(volumes, permits)).await
+    }
+
+    fn activate(
+        volumes: Vec<(CopyDir, Arc<SnapshotSlots>)>,
+        permits: Vec<OwnedSemaphorePermit>,
     ) -> io::Result<Vec<VolumeSnapshot>> {
         let offline = || io::Error::other("the volume went offline on this node");
         let mut image_bytes = 0;
@@ -61,21 +92,30 @@ impl VolumeSnapshot {
         drop(locks);
 
         let mut snapshots = Vec::new();
-        for (((dir, lock), device), origin) in volumes.into_iter().zip(devices).zip(origins) {
+        let prepared = devices.into_iter().zip(permits);
+        for (((dir, slots), (device, _permit)), origin) in
+            volumes.into_iter().zip(prepared).zip(origins)
+        {
             // A disk that DRBD has detached or is resyncing holds no consistent file system.
             if !dir.is_mounted()? || dir.is_replicated() && !origin.has_holder()? {
                 return Err(offline());
             }
-            let mount = Mount { dir, device, _lock: lock };
-            let data = mount.dir.mount_snapshot(mount.device.path())?;
-            snapshots.push(VolumeSnapshot { data, pause, mount: Some(mount) });
+            let device = Some(SnapshotDevice { dir, device, mount_point: None, _permit });
+            snapshots.push(VolumeSnapshot { pause, slots, device });
         }
         Ok(snapshots)
     }
 
-    /// Returns the directory with the volume's files.
-    pub fn dir(&self) -> &Path {
-        &self.data
+    /// Mounts the snapshot once no other one of the volume is mounted, and returns the directory with
+    /// its files. Concurrent callers must mount volumes in the same order.
+    pub async fn mount(&mut self) -> io::Result<PathBuf> {
+        let guard = Arc::clone(&self.slots.mount_point).lock_owned().await;
+        let mut own = self.device.take().expect("a snapshot is mounted before its release");
+        own.mount_point = Some(guard);
+        let mount = move || Ok((own.dir.mount_snapshot(own.device.path())?, own));
+        let (data, own) = blocking(mount).await?;
+        self.device = Some(own);
+        Ok(data)
     }
 
     /// Returns how long the volume's disk I/O was suspended.
@@ -85,8 +125,8 @@ impl VolumeSnapshot {
 
     /// Removes the snapshot. If this fails, the data read from it may be incomplete.
     pub async fn release(mut self) -> io::Result<()> {
-        let mount = self.mount.take().expect("a snapshot is released only once");
-        if blocking(move || mount.is_valid()).await? {
+        let own = self.device.take().expect("a snapshot is released only once");
+        if blocking(move || own.is_valid()).await? {
             Ok(())
         } else {
             Err(io::Error::other(
@@ -100,21 +140,23 @@ impl VolumeSnapshot {
 impl Drop for VolumeSnapshot {
     fn drop(&mut self) {
         // Unmounting can block.
-        if let Some(mount) = self.mount.take() {
-            std::thread::spawn(move || drop(mount));
+        if let Some(own) = self.device.take() {
+            std::thread::spawn(move || drop(own));
         }
     }
 }
 
-impl Mount {
+impl SnapshotDevice {
     fn is_valid(&self) -> io::Result<bool> {
         self.device.is_valid_snapshot()
     }
 }
 
-impl Drop for Mount {
+impl Drop for SnapshotDevice {
     fn drop(&mut self) {
-        if let Err(error) = self.dir.unmount_snapshot() {
+        if self.mount_point.is_some()
+            && let Err(error) = self.dir.unmount_snapshot()
+        {
             tracing::warn!(dir = %self.dir.path().display(), %error, "could not unmount a snapshot");
         }
     }

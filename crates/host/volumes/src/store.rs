@@ -26,7 +26,7 @@ use crate::error::VolumeError;
 use crate::growth;
 use crate::ids::OwnerMap;
 use crate::replication::{DesiredState, Evictor, Replica};
-use crate::snapshot::VolumeSnapshot;
+use crate::snapshot::{SnapshotSlots, VolumeSnapshot};
 use crate::transfer::{SentFiles, receive_tree, send_tree};
 use crate::wire::{Message, PassId, VolumeStream, Wire, canceled_error, protocol_error};
 
@@ -90,8 +90,7 @@ struct Work {
     running: Arc<RwLock<()>>,
     /// Lock that serializes creating, receiving and sending this volume copy.
     transfer: tokio::sync::Mutex<()>,
-    /// Locked while the copy has a copy-on-write snapshot.
-    snapshot: Arc<tokio::sync::Mutex<()>>,
+    snapshots: Arc<SnapshotSlots>,
     /// Token that is canceled to ask running operations, such as snapshots, to stop using this
     /// volume copy. It is then replaced with a fresh token.
     recall: Mutex<CancellationToken>,
@@ -334,6 +333,10 @@ impl Volumes {
             let restore =
                 (self.0.config.restore_snapshot)(copy.clone(), snapshot.to_owned(), data.clone());
             let Err(reason) = restore.await else { return Ok(()) };
+            // A client sends its archives only once.
+            if Volume::is_import(snapshot) {
+                return Err(io::Error::other(reason));
+            }
 
             growth::wait_until_grown(&dir).await?;
             blocking(move || {
@@ -543,14 +546,11 @@ impl Volumes {
         Ok(HeldCopy { dir, copy: self.dir(copy), work, recall, _running: running })
     }
 
-    /// Takes copy-on-write snapshots of several volumes at one instant. Waits until their earlier
-    /// snapshots are released, so concurrent callers must list volumes in the same order.
+    /// Takes copy-on-write snapshots of several volumes at one instant. Waits if one has too many
+    /// snapshots, so concurrent callers must list volumes in the same order.
     pub async fn snapshot(&self, held: &[&HeldCopy]) -> io::Result<Vec<VolumeSnapshot>> {
-        let mut volumes = Vec::new();
-        for held in held {
-            volumes.push((held.copy.clone(), Arc::clone(&held.work.snapshot).lock_owned().await));
-        }
-        blocking(move || VolumeSnapshot::take(volumes)).await
+        let volumes = held.iter().map(|held| (held.copy.clone(), Arc::clone(&held.work.snapshots)));
+        VolumeSnapshot::take(volumes.collect()).await
     }
 
     /// Returns whether a copy lacks a dedicated file system, and therefore copy-on-write snapshots.

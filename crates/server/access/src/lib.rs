@@ -11,6 +11,7 @@ pub mod quotas;
 pub mod secrets;
 pub mod sessions;
 pub mod tokens;
+pub mod upgrades;
 pub mod with_secret;
 
 use std::sync::Arc;

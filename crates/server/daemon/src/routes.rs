@@ -99,7 +99,8 @@ fn sections() -> Vec<Section> {
         section(
             "Volumes",
             Port::Control,
-            [volumes::routes::routes(), volumes::bind_mounts::routes()].concat(),
+            [volumes::routes::routes(), volumes::bind_mounts::routes(), volumes::tar::routes()]
+                .concat(),
         ),
         section("Snapshots", Port::Control, conduct_storage::snapshots::routes::routes()),
         section("Backups", Port::Control, backups::routes::routes()),

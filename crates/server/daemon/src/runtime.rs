@@ -29,8 +29,8 @@ use conduct_runtime::{
 };
 use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
-use conduct_storage::volumes::bind_mounts;
 use conduct_storage::volumes::routes::ReceiveVolume;
+use conduct_storage::volumes::{bind_mounts, tar};
 use conduct_volumes::disk::{available_bytes, round_for_report};
 use conduct_volumes::{check_copy_on_write_support, check_replication_support};
 use nix::sys::statvfs::statvfs;
@@ -119,6 +119,9 @@ pub(crate) fn config(
                         // A dedicated file system has already reserved its space.
                         let is_limited = is_preview(&project) && !dir.ends_with("mount/data");
                         bind_mounts::seed_volume(app, digest, dir, is_limited).await
+                    }
+                    None if conduct_model::Volume::is_import(&snapshot) => {
+                        tar::import_into(app, &copy, &dir).await
                     }
                     None => {
                         let (volume, selector) = conduct_model::Volume::clone_source(&snapshot)

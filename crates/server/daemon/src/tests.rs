@@ -45,6 +45,7 @@ use conduct_storage::images::unpack::Unpack;
 use conduct_storage::snapshots::bucket::UseBucket;
 use conduct_storage::snapshots::credentials::CredentialsRequest;
 use conduct_storage::snapshots::offsite_status::{OffsiteRecord, OffsiteSettings};
+use conduct_storage::snapshots::releases::CaptureVolumes;
 use conduct_storage::snapshots::replicas::UseReplica;
 use conduct_storage::snapshots::schedule::RecordSnapshots;
 use conduct_storage::snapshots::status::SnapshotStatus;
@@ -52,6 +53,7 @@ use conduct_storage::snapshots::take::TakeSnapshot;
 use conduct_storage::transfers::TakeArchive;
 use conduct_storage::volumes::bind_mounts::{FindPaths, ReadLastSync};
 use conduct_storage::volumes::routes::ReceiveVolume;
+use conduct_storage::volumes::tar::{ExportVolume, ImportVolume};
 use conduct_traffic::domains::acme::{PendingOrder, StoredAccount};
 use conduct_traffic::domains::ca::InternalCa;
 use conduct_traffic::domains::issuance::{IssuanceProblem, PreviewCertificates};
@@ -146,7 +148,7 @@ fn add_streams(golden: &mut Golden) {
     add_all! {
         golden, add, StreamRequest:
         AwaitRestart LogBatch OpenSession TakeSnapshot StartUpgrade UseBucket UseReplica
-        ReceiveVolume RunBackup
+        ReceiveVolume RunBackup CaptureVolumes ImportVolume ExportVolume
     }
     golden.add_fixed("stream awaitRestart response", &[WAITS, ABSTAINS, DOWN]);
     golden.add_json::<Batch>("stream logBatch content");

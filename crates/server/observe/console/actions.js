@@ -115,6 +115,16 @@ export const rollBackProject = (project, { number }) => ({
   run: () => api.rollBack(project.name, number).then(() => location.assign(projectHref(project.name))),
 });
 
+/** @type {(project: Api.Project, snapshot: Api.ReleaseSnapshot) => Action} */
+export const rollBackWithData = (project, { before, release, takenAt, volumes }) => ({
+  label: "Roll back with data",
+  subject: `to before release ${before} of ${name(project.name)}`,
+  effect: `The services restart with release ${release}. All writes to ${volumes.join(", ")} since ${new Date(takenAt).toLocaleString()} are lost. The replaced data is kept, so you can undo this.`,
+  role: "deploy",
+  command: () => `conduct rollback --with-data --before ${before} --project ${project.name}`,
+  run: () => api.rollBackWithData(project.name, before).then(() => location.assign(projectHref(project.name))),
+});
+
 const ROLLOUT_TEXTS = {
   pause: ["Pause", "Both releases keep their instances until you resume."],
   resume: ["Resume", "The rollout continues with its next step."],

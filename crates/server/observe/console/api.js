@@ -245,6 +245,9 @@ export const changeProject = (project, json) => change("POST", `/projects/${proj
 /** @type {(project: string, to: number) => Promise<Api.ProjectRelease>} */
 export const rollBack = (project, to) => change("POST", `/projects/${project}/rollback`, { to });
 
+/** @type {(project: string, before: number) => Promise<unknown>} */
+export const rollBackWithData = (project, before) => change("POST", `/projects/${project}/rollback`, { withData: true, before });
+
 /** @type {(json: Partial<Api.RolloutStart>) => Promise<Api.Rollout>} */
 export const startRollout = (json) => change("POST", "/rollouts", json);
 

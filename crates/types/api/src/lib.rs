@@ -95,8 +95,8 @@ pub use policies::{
 pub use previews::{PREVIEW_REMOVING, Preview, PreviewRequest, PreviewSource, SourceVolume};
 pub use projects::{
     AwaitedJob, DownQuery, MonitoringState, Project, ProjectApply, ProjectChange, ProjectRelease,
-    ProjectRollback, ProjectService, ReleaseKind, ReleaseService, ReleaseState, ServiceAction,
-    ServiceApply, ServiceProgress, ServiceState,
+    ProjectRollback, ProjectService, ReleaseKind, ReleaseService, ReleaseSnapshot, ReleaseState,
+    ServiceAction, ServiceApply, ServiceProgress, ServiceState,
 };
 pub use quotas::{Quota, QuotaAmounts};
 pub use reboots::{RebootPhase, RebootPlan, RebootProgress, RebootRequest};

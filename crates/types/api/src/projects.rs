@@ -41,6 +41,9 @@ pub struct ProjectApply {
     pub env_files: Option<Vec<String>>,
     /// Overrides `stop_grace_period` for the instances that this request stops.
     pub stop_timeout_seconds: Option<u16>,
+    /// Whether to take a snapshot of the volumes first. By default, a release that may migrate data
+    /// takes one of the volumes that have copy-on-write snapshots.
+    pub snapshot: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -84,6 +87,11 @@ pub struct ProjectRollback {
     pub to: Option<u64>,
     /// Only describe the release that the rollback would create.
     pub dry_run: bool,
+    /// Also restore the volumes. Cannot be combined with `service` or `to`.
+    pub with_data: bool,
+    /// With `withData`, the release whose snapshot to restore. Defaults to the latest one that
+    /// deployed new code.
+    pub before: Option<u64>,
 }
 
 /// A change to services of a deployed project. An empty list selects all services.
@@ -257,12 +265,32 @@ pub struct ProjectRelease {
     /// Such a release is not rolled back.
     pub is_first: bool,
     pub waits_for: Option<AwaitedJob>,
+    /// The data from before this release, which a rollback with data can restore.
+    pub snapshot: Option<ReleaseSnapshot>,
+    /// For a rollback with data, the snapshot that it restores.
+    pub restores: Option<ReleaseSnapshot>,
+    /// What the release is doing to the volumes before it changes any service.
+    pub data_step: Option<String>,
+}
+
+/// The contents of a project's volumes before a release.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ReleaseSnapshot {
+    /// Number of the release that the snapshot precedes.
+    pub before: u64,
+    /// Number of the release whose code belongs to the data.
+    pub release: u64,
+    pub taken_at: Timestamp,
+    pub volumes: Vec<String>,
 }
 
 /// A running job that must finish before a release, or its rollback, can proceed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct AwaitedJob {
     pub service: String,
+    pub spec_id: String,
     /// Number of the release that started the job.
     pub release: u64,
 }

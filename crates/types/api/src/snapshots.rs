@@ -17,7 +17,8 @@ pub struct Snapshot {
     pub size_bytes: u64,
     /// Storage locations of the snapshot: node addresses, a directory or a URL.
     pub stored_on: Vec<String>,
-    /// Expiry time. Only set for snapshots of a removed volume and those taken before a restore.
+    /// Expiry time. Only set for snapshots of a removed volume and those taken before a restore or
+    /// release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
     /// Whether the snapshot is of an earlier, removed volume with the same name.
@@ -35,6 +36,7 @@ pub enum SnapshotReason {
     Scheduled,
     BeforeRestore,
     BeforeRemove,
+    BeforeRelease,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoParams)]
@@ -115,8 +117,13 @@ impl Snapshot {
 }
 
 impl SnapshotReason {
-    pub const ALL: [SnapshotReason; 4] =
-        [Self::Manual, Self::Scheduled, Self::BeforeRestore, Self::BeforeRemove];
+    pub const ALL: [SnapshotReason; 5] = [
+        Self::Manual,
+        Self::Scheduled,
+        Self::BeforeRestore,
+        Self::BeforeRemove,
+        Self::BeforeRelease,
+    ];
 
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -124,6 +131,7 @@ impl SnapshotReason {
             SnapshotReason::Scheduled => "scheduled",
             SnapshotReason::BeforeRestore => "before-restore",
             SnapshotReason::BeforeRemove => "before-remove",
+            SnapshotReason::BeforeRelease => "before-release",
         }
     }
 }

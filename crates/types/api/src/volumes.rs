@@ -45,6 +45,8 @@ pub struct Volume {
     pub recovery: Option<VolumeRecovery>,
     /// Whether snapshots should be stored on another node but currently are not.
     pub is_unprotected: bool,
+    /// Whether a release that may migrate data takes a snapshot of the volume by default.
+    pub has_release_snapshots: bool,
     /// Whether a Compose file sets the volume's `name`, by which other projects can find it.
     pub is_named: bool,
     /// Whether a token with a project scope has access to the volume.
@@ -197,6 +199,10 @@ pub enum VolumeAction {
     AwaitRestore,
     /// Keeps instances from starting on an unused volume, until `cancel` or its removal.
     Lock,
+    /// Creates the volume from archives, which the client must then send in an import session.
+    Import,
+    /// Like `import`, but replaces the data of an existing volume. The replaced copy is kept.
+    Replace,
 }
 
 impl VolumeChange {

@@ -72,7 +72,9 @@ pub use network::{
     AddressRange, AddressRangeError, NetworkKind, Networking, PortScope, PublishedPort, Subnet,
     Transport, TunnelEndpoint,
 };
-pub use plan::{DeployedService, ReplicaCount, ServiceChange, TargetService, plan};
+pub use plan::{
+    DataUse, DeployedService, ReplicaCount, ServiceChange, TargetService, may_migrate_data, plan,
+};
 pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{
     Constraint, ConstraintError, PlacementRules, Resources, Roles, Spread, ZONE, label,

@@ -76,3 +76,25 @@ pub fn plan<Id: PartialEq>(
         Some(_) => ServiceChange::Keep,
     }
 }
+
+/// How a service of a release relates to the project's data.
+#[derive(Clone, Debug)]
+pub struct DataUse<'a> {
+    pub service: &'a str,
+    /// Whether the release runs a job, or starts a new version of a service.
+    pub runs_new_code: bool,
+    pub is_job: bool,
+    pub has_volume: bool,
+    pub depends_on: Vec<&'a str>,
+}
+
+/// Returns whether a release may change the format of the project's data. Many applications migrate
+/// their database when they start, so a direct dependency on a service with a volume counts too.
+pub fn may_migrate_data(services: &[DataUse<'_>]) -> bool {
+    let has_volume =
+        |name: &&str| services.iter().any(|service| service.service == *name && service.has_volume);
+    services.iter().any(|service| {
+        service.runs_new_code
+            && (service.is_job || service.has_volume || service.depends_on.iter().any(has_volume))
+    })
+}

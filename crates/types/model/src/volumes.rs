@@ -66,6 +66,14 @@ impl Volume {
     pub const HOST_PREFIX: &str = "host.";
     /// Prefix of the snapshot name that creates a volume from uploaded files. Their digest follows.
     pub const INITIAL_FILES_PREFIX: &str = "files-";
+    /// The snapshot name that creates a volume from archives that a client streams to its node.
+    pub const IMPORT: &str = "import";
+    /// Like [`Volume::IMPORT`], but replaces the data of an existing volume.
+    pub const REPLACING_IMPORT: &str = "replacing-import";
+
+    pub fn is_import(snapshot: &str) -> bool {
+        [Volume::IMPORT, Volume::REPLACING_IMPORT].contains(&snapshot)
+    }
 
     /// Returns the snapshot name that creates a volume from the snapshot `id` of `source`.
     pub fn clone_snapshot(source: &VolumeId, id: &str) -> String {
@@ -81,6 +89,7 @@ impl Volume {
     /// Returns whether restoring `snapshot` creates a new volume, with its own snapshot history.
     pub fn is_initial_content(snapshot: &str) -> bool {
         snapshot.starts_with(Volume::INITIAL_FILES_PREFIX)
+            || snapshot == Volume::IMPORT
             || Volume::clone_source(snapshot).is_some()
     }
 }

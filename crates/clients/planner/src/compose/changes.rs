@@ -2,7 +2,7 @@
 
 use conduct_api::{ProjectService, ReleaseState, ServiceAction, ServiceState, VolumeUser};
 use conduct_compose::Project;
-use conduct_model::{OnChange, Restart, Volume, display_name};
+use conduct_model::{DataUse, OnChange, Restart, Volume, display_name, may_migrate_data};
 use serde::Serialize;
 
 use super::plan::{Plan, Step, fetch_spec};
@@ -16,10 +16,10 @@ const WAITS_FOR_JOB: &str = "waits for the run that is in progress";
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ComposeChange {
-    /// Planned action: `create`, `replace`, `restart`, `scale`, `retry`, `update`, `remove`, `set`
-    /// or `orphan`.
+    /// Planned action: `create`, `replace`, `restart`, `scale`, `retry`, `update`, `remove`, `set`,
+    /// `orphan` or `snapshot`.
     pub action: String,
-    /// Kind of resource: `service`, `secret` or `volume`.
+    /// Kind of resource: `service`, `secret`, `volume` or `project`.
     pub kind: String,
     pub name: String,
     pub details: Vec<String>,
@@ -64,6 +64,7 @@ pub async fn list_changes(
         }
     }
 
+    changes.extend(snapshot_change(&project.name, plan));
     changes.extend(volume_changes(&project.name, plan, session));
     changes.extend(plan.deletions.iter().map(|deletion| ComposeChange {
         consequences: vec![deletion.description.clone()],
@@ -71,6 +72,45 @@ pub async fn list_changes(
         ..new_change("update", "volume", &deletion.volume)
     }));
     Ok(changes)
+}
+
+/// Says which volumes a rollback with data could restore, if the deployment may migrate them.
+fn snapshot_change(project: &str, plan: &Plan<'_>) -> Option<ComposeChange> {
+    let users = plan.volumes.0.values().flat_map(|volume| &volume.users);
+    let services = deployed(plan).filter(|old| is_left_alone(plan, old)).map(|old| DataUse {
+        service: &old.name,
+        runs_new_code: false,
+        is_job: old.is_job,
+        has_volume: users.clone().any(|user| user.spec_id == old.spec_id),
+        depends_on: Vec::new(),
+    });
+    let services = services.chain(plan.steps.iter().map(|Step { service, action, .. }| {
+        let is_new = matches!(action, ServiceAction::Create | ServiceAction::Replace);
+        DataUse {
+            service: &service.name,
+            runs_new_code: service.replicas > 0
+                && (is_new || service.is_job && *action != ServiceAction::Keep),
+            is_job: service.is_job,
+            has_volume: !service.volumes.is_empty(),
+            depends_on: service.depends_on.iter().map(String::as_str).collect(),
+        }
+    }));
+
+    let mut releases = plan.current.iter().flat_map(|current| &current.releases);
+    let used = plan.volumes.0.iter().filter(|(name, volume)| {
+        !name.starts_with(Volume::HOST_PREFIX) && volume.users.iter().any(|user| !user.is_spare)
+    });
+    let details = Vec::from_iter(used.map(|(name, volume)| {
+        if volume.has_release_snapshots {
+            format!("volume {name}: included, so conduct rollback --with-data can restore it")
+        } else {
+            format!("volume {name}: no snapshot, unless you add --snapshot")
+        }
+    }));
+    let is_due = releases.any(|release| release.state == ReleaseState::Succeeded)
+        && may_migrate_data(&Vec::from_iter(services));
+    (is_due && !details.is_empty())
+        .then(|| ComposeChange { details, ..new_change("snapshot", "project", project) })
 }
 
 /// Warns if a volume loses its last user while a new one is created, as when a volume is renamed.

@@ -518,7 +518,7 @@ async fn check_restored(project: &Project, session: &mut Session<'_>) -> Result<
     let restore = session.command(&format!("volume restore {id}"));
     let create = session.command(&format!("volume create {id}"));
     Err(Failure::new(Exit::Rejected, format_args!("the volume {id} is not restored yet"))
-        .hint(format_args!("Restore it: {restore}"))
+        .hint(format_args!("Repeat the import that was interrupted, or restore it: {restore}"))
         .hint(format_args!("Or start with an empty volume: {create}"))
         .into())
 }

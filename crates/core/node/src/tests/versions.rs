@@ -70,6 +70,7 @@ impl Driver {
             deadline: TimeSpan::secs(60),
             commit: None,
             env_files: None,
+            snapshot: Default::default(),
         };
         let change = ProjectChange::Up(Box::new(definition));
         let edit = Edit {

@@ -9,6 +9,9 @@
 //! A job that has started runs to completion. A later deployment or a rollback waits for it, unless the
 //! job times out, or the user aborts the release or stops the job.
 //!
+//! A release that may migrate data waits for a snapshot first. A rollback with data restores the volumes
+//! first, and stops all services for the switch, so that no version sees the data of another.
+//!
 //! The new secret versions become the current ones only when the deployment has finished, so the
 //! instances that it has not replaced yet keep the old values, even if they restart.
 //!
@@ -18,21 +21,21 @@
 
 use conduct_model::{
     DeployedService, Digest, ReplicaCount, RequestId, RolloutPlan, SecretName, ServiceChange,
-    SortedMap, SortedSet, SpecId, TargetService, Time, TimeSpan, WallTime, plan,
+    SortedMap, SortedSet, SpecId, TargetService, Time, TimeSpan, VolumeId, WallTime, plan,
 };
 
 use super::interface::{Controller, Effect, Notification};
 use crate::assignment::{
-    AssignedInstance, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage,
-    DeploymentStep, DesiredSpec, Phase, PlannedSpec, Progress, Recreate, ReleaseId, Requirements,
-    RolloutFailure, RolloutRequest, RolloutResult, ServiceFailure, SlotContent, SpecAssignment,
-    Stage, StartedJob, Version,
+    AssignedInstance, DataRestore, Deployment, DeploymentFailure, DeploymentResult,
+    DeploymentStage, DeploymentStep, DesiredSpec, Phase, PlannedSpec, Progress, Recreate,
+    ReleaseId, Requirements, RestoreStage, RolloutFailure, RolloutRequest, RolloutResult,
+    ServiceFailure, SlotContent, SpecAssignment, Stage, StartedJob, Version,
 };
 use crate::backoff::EARLY_EXIT_THRESHOLD;
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
 use crate::requests::{
-    ProjectRequests, ProjectWrite, Release, ReleaseKind, Requests, RolloutAction,
+    ProjectRequests, ProjectWrite, Release, ReleaseKind, Requests, RolloutAction, SnapshotState,
 };
 use crate::slots::{RESEND_INTERVAL, Slots};
 
@@ -315,6 +318,7 @@ impl Projects {
         }
         deployment.release = id;
         deployment.commits_secrets = false;
+        deployment.restore = None;
         deployment.stop_timeouts.clone_from(&release.stop_timeouts);
         if !supersedes {
             deployment.specs.retain(|spec, _| slots.desired.contains_key(spec));
@@ -389,9 +393,17 @@ impl Projects {
         });
 
         match (outcome, deployment_mut(slots).stage.clone()) {
-            (Err(DeploymentFailure::Aborted), DeploymentStage::Applying) => {
-                self.set_stage(slots, DeploymentStage::RollingBack(DeploymentFailure::Aborted));
+            // The versions that ran before must not see the restored data.
+            (Err(failure), DeploymentStage::Applying)
+                if deployment_mut(slots).replaced_copies().is_some() =>
+            {
+                deployment_mut(slots).has_served = false;
+                self.finish_deployment(slots, DeploymentResult::Failed(failure));
             }
+            (
+                Err(failure @ (DeploymentFailure::Aborted | DeploymentFailure::Snapshot(_))),
+                DeploymentStage::Applying,
+            ) => self.set_stage(slots, DeploymentStage::RollingBack(failure)),
             (Err(failure), DeploymentStage::Applying) => {
                 if deployment_mut(slots).has_served
                     && self.current_request(slots).is_none_or(|release| release.rolls_back)
@@ -429,7 +441,7 @@ impl Projects {
         let is_paused = goals.iter().any(is_pending)
             && !self.only_scales(slots)
             && cluster.updates_paused_until(slots.now, &slots.assignment).is_some();
-        if self.wait_for_job(slots, &goals)? || is_paused {
+        if self.wait_for_job(slots, &goals)? || is_paused || self.wait_for_data(slots)? {
             return Ok(());
         }
 
@@ -494,6 +506,22 @@ impl Projects {
             }
         }
         Ok(false)
+    }
+
+    /// Returns whether the deployment must wait for its snapshot, or for the restore of its volumes.
+    fn wait_for_data(&self, slots: &mut Slots) -> Result<bool, DeploymentFailure> {
+        let is_forward = deployment_mut(slots).stage == DeploymentStage::Applying;
+        let Some(release) = self.current_request(slots) else { return Ok(false) };
+        match (&release.snapshot, &release.restores) {
+            _ if !is_forward => Ok(false),
+            (_, Some((_, snapshot))) => {
+                let sources = snapshot.volumes.clone();
+                wait_for_restore(slots, DataRestore { sources, stage: RestoreStage::Requested })
+            }
+            (SnapshotState::Pending { .. }, _) => Ok(true),
+            (SnapshotState::Failed(reason), _) => Err(DeploymentFailure::Snapshot(reason.clone())),
+            (SnapshotState::None | SnapshotState::Taken(_), _) => Ok(false),
+        }
     }
 
     fn deploy_unblocked(&mut self, slots: &mut Slots, cluster: &ClusterView, goals: &[Goal]) {
@@ -982,6 +1010,39 @@ impl Goal {
             cause: Box::new(cause),
         }
     }
+}
+
+/// Requests the restore of a rollback with data, and stops the services once the copies are ready.
+/// Returns whether the volumes have yet to switch.
+fn wait_for_restore(slots: &mut Slots, request: DataRestore) -> Result<bool, DeploymentFailure> {
+    let deployment = deployment_mut(slots);
+    // The rollouts of a superseded release would start instances again.
+    if deployment.restore.is_none() && deployment.active_steps().next().is_some() {
+        return Ok(true);
+    }
+
+    match deployment.restore.get_or_insert(request).stage.clone() {
+        RestoreStage::Requested | RestoreStage::Copying | RestoreStage::Stopped => {}
+        RestoreStage::Stopping => {
+            let started = slots.desired.iter().filter(|(spec, desired)| {
+                desired.is_started_service() && !has_completed(slots, **spec)
+            });
+            for spec in Vec::from_iter(started.map(|(spec, _)| *spec)) {
+                set_scale(slots, spec, 0);
+            }
+            if !is_any_stopping(slots)
+                && let Some(restore) = &mut deployment_mut(slots).restore
+            {
+                restore.stage = RestoreStage::Stopped;
+            }
+        }
+        RestoreStage::Done(_) => return Ok(false),
+        RestoreStage::Failed(name, failure) => {
+            let volume = VolumeId { project: slots.project.clone(), name };
+            return Err(DeploymentFailure::Restore(volume, failure));
+        }
+    }
+    Ok(true)
 }
 
 /// Returns a mutable reference to a loaded spec's deployment state, creating the entry if needed.

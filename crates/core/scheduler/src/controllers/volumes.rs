@@ -19,8 +19,9 @@ use conduct_model::{
 
 use super::interface::{Controller, Effect};
 use crate::assignment::{
-    AssignedInstance, Assignment, DesiredState, Location, Operation, OperationKind, Phase, Prng,
-    SlotId, StopReason, Switchover, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica,
+    AssignedInstance, Assignment, DataRestore, DataSource, DeploymentStage, DesiredState, Location,
+    Operation, OperationKind, Phase, Prng, RestoreStage, SlotId, StopReason, Switchover, Version,
+    Volume, VolumeDecision, VolumeFailure, VolumeReplica,
 };
 use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection, Resource};
 use crate::explain::{Decision, DecisionEvent};
@@ -115,10 +116,11 @@ impl VolumeStep<'_> {
             self.create_for(*spec, *node);
         }
         self.handle_requests();
+        let restoring = self.restore_for_rollback();
         self.grow();
 
-        let operations =
-            self.assignment.volumes.values().filter_map(|volume| volume.operation.as_ref());
+        let others = self.assignment.volumes.iter().filter(|(name, _)| !restoring.contains(name));
+        let operations = others.filter_map(|(_, volume)| volume.operation.as_ref());
         for target in operations.map(|operation| operation.target).collect::<SortedSet<_>>() {
             self.advance(target);
         }
@@ -128,6 +130,97 @@ impl VolumeStep<'_> {
         self.assignment.volumes.retain(|name, volume| {
             !volume.is_removed() || cluster.copies(project, name).next().is_some()
         });
+    }
+
+    /// Advances the restore of a rollback with data. Returns the volumes that it is still restoring.
+    fn restore_for_rollback(&mut self) -> Vec<VolumeName> {
+        let Some(deployment) = &self.assignment.deployment else { return Vec::new() };
+        let Some(DataRestore { sources, stage }) = deployment.restore.clone() else {
+            return Vec::new();
+        };
+
+        let is_wanted = deployment.stage == DeploymentStage::Applying;
+        let mut started = Vec::new();
+        let next = match stage {
+            RestoreStage::Done(_) | RestoreStage::Failed(..) => return started,
+            RestoreStage::Requested => self.start_restores(&sources, &mut started),
+            stage => {
+                started.extend(sources.keys().cloned());
+                self.advance_restores(&started, stage, is_wanted)
+            }
+        };
+
+        let stage = next.unwrap_or_else(|(name, failure)| {
+            for member in std::mem::take(&mut started) {
+                if let Some(operation) = &self.volume_mut(&member).operation {
+                    let target = operation.target;
+                    self.abort(
+                        target,
+                        if member == name { &failure } else { &VolumeFailure::Cancelled },
+                    );
+                }
+            }
+            RestoreStage::Failed(name, failure)
+        });
+        if let Some(deployment) = &mut self.assignment.deployment {
+            deployment.restore = Some(DataRestore { sources, stage });
+        }
+        started
+    }
+
+    fn start_restores(
+        &mut self,
+        sources: &SortedMap<VolumeName, DataSource>,
+        started: &mut Vec<VolumeName>,
+    ) -> Result<RestoreStage, (VolumeName, VolumeFailure)> {
+        for (name, source) in sources {
+            let action = match source.clone() {
+                DataSource::Snapshot(snapshot) => {
+                    VolumeAction::Restore { snapshot, node: None, size_bytes: None }
+                }
+                DataSource::Copy(epoch) => VolumeAction::UseCopy(epoch),
+            };
+            self.handle_request(name, action).map_err(|failure| (name.clone(), failure))?;
+            started.push(name.clone());
+        }
+        Ok(RestoreStage::Copying)
+    }
+
+    /// Like [`Self::advance`], but switches volumes on several nodes in one decision, and only once
+    /// the project's services have stopped.
+    fn advance_restores(
+        &mut self,
+        names: &[VolumeName],
+        stage: RestoreStage,
+        is_wanted: bool,
+    ) -> Result<RestoreStage, (VolumeName, VolumeFailure)> {
+        let mut targets = SortedSet::new();
+        let mut replaced = SortedMap::new();
+        let mut is_copied = true;
+        for name in names {
+            let volume = self.volume_mut(name).clone();
+            let (Some(operation), true) = (&volume.operation, is_wanted) else {
+                return Err((name.clone(), VolumeFailure::Cancelled));
+            };
+            is_copied &= self.is_copied(name, operation).map_err(|error| (name.clone(), error))?;
+            targets.insert(operation.target);
+            replaced.extend(volume.current.map(|old| (name.clone(), DataSource::Copy(old.epoch))));
+        }
+        if !is_copied || stage == RestoreStage::Stopping {
+            return Ok(stage);
+        } else if stage == RestoreStage::Copying {
+            return Ok(RestoreStage::Stopping);
+        }
+
+        for name in names {
+            self.volume_mut(name).operation.iter_mut().for_each(|own| own.is_final = true);
+            self.stop_users(name);
+        }
+        if names.iter().any(|name| self.instances_using(name).next().is_some()) {
+            return Ok(stage);
+        }
+        targets.into_iter().for_each(|target| self.finish(target));
+        Ok(RestoreStage::Done(replaced))
     }
 
     /// Starts creating a spec's missing volumes on `node`. Also reserves capacity there, so that
@@ -940,6 +1033,8 @@ impl VolumeController {
         creations: &[(SpecId, NodeKey)],
     ) {
         let before = slots.assignment.volumes.clone();
+        let restore = |slots: &Slots| slots.assignment.deployment.as_ref()?.restore.clone();
+        let restore_before = restore(slots);
         let mut volumes = VolumeStep {
             controller: self,
             cluster,
@@ -951,6 +1046,7 @@ impl VolumeController {
 
         let VolumeChanges { events, stops, rejections } = volumes.changes;
         record_volume_changes(slots, &before);
+        slots.has_changed |= restore(slots) != restore_before;
         for (name, decision) in events {
             publish(slots, &name, decision);
         }

@@ -4,6 +4,7 @@
 mod agents;
 mod clocks;
 mod commands;
+mod data_rollbacks;
 mod disks;
 mod failover;
 mod floating_ips;

@@ -38,7 +38,7 @@ fn view(world: &World) -> View {
     views.find(|node_view| node_view.quarantine.is_none()).expect("a node has a quorum")
 }
 
-fn finish(sim: &mut Sim, id: RequestId) -> DeploymentResult {
+pub(crate) fn finish(sim: &mut Sim, id: RequestId) -> DeploymentResult {
     let result = |world: &World| Some(world.release_of(id)?.1.finished?.1);
     sim.until(secs(120), "a result", |world| result(world).is_some());
     let result = result(sim).expect("the deployment has finished");

@@ -1,6 +1,6 @@
 // The project and service pages.
 
-import { ActionButton, rollBackProject, serviceActions } from "../actions.js";
+import { ActionButton, rollBackProject, rollBackWithData, serviceActions } from "../actions.js";
 import { UsageCharts } from "../chart.js";
 import { duration, name, plain, quoted, sentence } from "../format.js";
 import { bundleHref, projectHref, queryValue, serviceHref } from "../router.js";
@@ -139,9 +139,12 @@ function Releases({ project }) {
             <div class="row"><h2>Release ${number}${rollbackTo && `, rollback to ${rollbackTo}`}</h2><${Badge} ...${releaseStatus(release)} />${release.monitoring === "running" && html`<${Badge} tone="idle" label="monitoring" />`}</div>
             <p class="muted"><${Time} time=${startedAt} /> by ${name(by)}${took}${commit && html` · commit ${commitUrl ? html`<a href=${commitUrl} rel="noreferrer">${hash}</a>` : hash}`}</p>
           </div>
-          ${release === current
-            ? html`<span class="muted">Current</span>`
-            : release.state === "succeeded" && release.kind !== "down" && html`<${ActionButton} action=${rollBackProject(project, release)} />`}
+          <div class="row">
+            ${release.snapshot && html`<${ActionButton} action=${rollBackWithData(project, release.snapshot)} />`}
+            ${release === current
+              ? html`<span class="muted">Current</span>`
+              : release.state === "succeeded" && release.kind !== "down" && html`<${ActionButton} action=${rollBackProject(project, release)} />`}
+          </div>
         </div>
         ${release.failure && html`<p class="notice bad"><${Icon} tone="bad" /><span><${Outcome} release=${release} /></span></p>`}
         <${Changes} changes=${changesOf(release)} />

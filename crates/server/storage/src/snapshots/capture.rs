@@ -6,7 +6,7 @@
 //! failure.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -83,6 +83,25 @@ pub(super) struct Capture {
     pub(super) warnings: Vec<String>,
 }
 
+/// Copy-on-write snapshots of one instant, which have yet to be read.
+pub(super) struct Frozen {
+    pub(super) taken_at: WallTime,
+    synced_until: SystemTime,
+    /// Each snapshot, with the directory of its volume.
+    snapshots: Vec<(VolumeSnapshot, PathBuf)>,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Frozen {
+    pub(super) async fn take(snapshots: &Snapshots, held: &[HeldCopy]) -> io::Result<Frozen> {
+        let synced_until = SystemTime::now() - CTIME_LAG_MAX;
+        let taken = snapshots.runtime.volumes().snapshot(&Vec::from_iter(held)).await?;
+        let snapshots =
+            taken.into_iter().zip(held.iter().map(|copy| copy.dir().to_owned())).collect();
+        Ok(Frozen { taken_at: clock::wall(), synced_until, snapshots, warnings: Vec::new() })
+    }
+}
+
 pub(super) struct Job<'a> {
     pub(super) snapshots: &'a Snapshots,
     /// The volumes to capture. Must not be empty.
@@ -133,7 +152,7 @@ impl Job<'_> {
             captured.cancelled().await;
             let mut failures = Vec::new();
             for source in self.sources {
-                let result = self.run_hook(source, "after", &source.policy.after).await;
+                let result = self.run_hook(source, Hook::After).await;
                 failures.extend(result.err().map(|error| format!("{error:#}")));
             }
             failures
@@ -158,17 +177,16 @@ impl Job<'_> {
         method: Method,
     ) -> anyhow::Result<Capture> {
         for source in self.sources {
-            self.run_hook(source, "before", &source.policy.before).await?;
+            self.run_hook(source, Hook::Before).await?;
         }
         if method == Method::Directories || !held.iter().all(HeldCopy::has_copy_on_write) {
             return self.read_directories(held).await;
         }
 
-        let synced_until = SystemTime::now() - CTIME_LAG_MAX;
-        match self.snapshots.runtime.volumes().snapshot(&Vec::from_iter(held)).await {
-            Ok(snapshots) => {
+        match Frozen::take(self.snapshots, held).await {
+            Ok(frozen) => {
                 captured.cancel();
-                self.read_snapshots(held, snapshots, synced_until).await
+                self.read_snapshots(frozen).await
             }
             // A node whose disk is too full for copy-on-write still needs its backups.
             Err(error) => {
@@ -180,38 +198,26 @@ impl Job<'_> {
         }
     }
 
-    async fn read_snapshots(
-        &self,
-        held: &[HeldCopy],
-        snapshots: Vec<VolumeSnapshot>,
-        synced_until: SystemTime,
-    ) -> anyhow::Result<Capture> {
-        let taken_at = clock::wall();
+    pub(super) async fn read_snapshots(&self, frozen: Frozen) -> anyhow::Result<Capture> {
+        let Frozen { taken_at, synced_until, snapshots, warnings } = frozen;
         let is_in_use = self.sources.iter().any(|source| source.instance.is_some());
-        let pause =
-            if is_in_use { snapshots.iter().map(VolumeSnapshot::pause).max() } else { None };
-
-        for (copy, snapshot) in held.iter().zip(&snapshots) {
-            let settled =
-                inspect(copy.dir(), move |tree| settled_files(tree, synced_until)).await?;
-            let marked = inspect(snapshot.dir(), move |tree| mark_unsettled(tree, &settled)).await;
-            if let Err(error) = marked {
-                for snapshot in snapshots {
-                    snapshot.release().await.map_err(CopyOnWriteFailed)?;
-                }
-                return Err(error);
-            }
-        }
+        let pauses = snapshots.iter().map(|(snapshot, _)| snapshot.pause());
+        let pause = if is_in_use { pauses.max() } else { None };
 
         let mut backups = Vec::new();
-        for (source, snapshot) in self.sources.iter().zip(snapshots) {
-            let progress = self.progress_reporter("reading");
-            let backup = source.repository.back_up(snapshot.dir(), None, progress).await;
+        for (source, (mut snapshot, live)) in self.sources.iter().zip(snapshots) {
+            let dir = snapshot.mount().await.map_err(CopyOnWriteFailed)?;
+            let read = async {
+                let settled = inspect(&live, move |tree| settled_files(tree, synced_until)).await?;
+                inspect(&dir, move |tree| mark_unsettled(tree, &settled)).await?;
+                source.repository.back_up(&dir, None, self.progress_reporter("reading")).await
+            };
+            let backup = Box::pin(read).await;
             // An overflow is the cause of any read error, so report it first.
             snapshot.release().await.map_err(CopyOnWriteFailed)?;
             backups.push(require_all_files(backup?)?);
         }
-        Ok(Capture { taken_at, backups, pause, warnings: Vec::new() })
+        Ok(Capture { taken_at, backups, pause, warnings })
     }
 
     async fn read_directories(&self, held: &[HeldCopy]) -> anyhow::Result<Capture> {
@@ -241,8 +247,9 @@ impl Job<'_> {
     }
 
     fn pause_limit(&self, source: &Source) -> Option<TimeSpan> {
-        // Disabling the pause relies on the hook's dump. The last snapshot must not miss a file.
-        let is_required = source.skips_before_hook() || self.reason == SnapshotReason::BeforeRemove;
+        // Disabling the pause relies on the hook's dump, which neither a rollback nor an undo imports.
+        let is_required = source.skips_before_hook()
+            || matches!(self.reason, SnapshotReason::BeforeRemove | SnapshotReason::BeforeRelease);
         let limit = match source.policy.pause {
             None if is_required => SnapshotPolicy::default().pause?,
             declared => declared?,
@@ -381,16 +388,38 @@ impl Job<'_> {
         }
     }
 
-    async fn run_hook(&self, source: &Source, name: &str, args: &[String]) -> anyhow::Result<()> {
-        let (Some(instance), Some(binary)) = (source.instance, args.first()) else {
+    async fn run_hook(&self, source: &Source, hook: Hook) -> anyhow::Result<()> {
+        hook.run(self.snapshots, &source.policy, source.instance, self.progress).await
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Hook {
+    Before,
+    After,
+}
+
+impl Hook {
+    pub(super) async fn run(
+        self,
+        snapshots: &Snapshots,
+        policy: &SnapshotPolicy,
+        instance: Option<InstanceId>,
+        progress: &Progress,
+    ) -> anyhow::Result<()> {
+        let (name, args) = match self {
+            Hook::Before => ("before", &policy.before),
+            Hook::After => ("after", &policy.after),
+        };
+        let (Some(instance), Some(binary)) = (instance, args.first()) else {
             return Ok(());
         };
-        begin_step(self.progress, &format!("running {binary}"));
+        begin_step(progress, &format!("running {binary}"));
         let request = SessionRequest {
             instance,
-            component: source.policy.component.clone(),
+            component: policy.component.clone(),
             action: SessionAction::Exec {
-                command: args.to_vec(),
+                command: args.clone(),
                 terminal: None,
                 options: Default::default(),
             },
@@ -425,10 +454,9 @@ impl Job<'_> {
             bail!("the session ended early")
         };
 
-        let limit = source.policy.timeout;
-        let both = async {
-            tokio::join!(session, self.snapshots.runtime.serve_session(&request, server)).0
-        };
+        let limit = policy.timeout;
+        let both =
+            async { tokio::join!(session, snapshots.runtime.serve_session(&request, server)).0 };
         let timed = timeout(Duration::from_millis(limit.as_millis()), Box::pin(both)).await;
         let result = timed.unwrap_or_else(|_| Err(anyhow!("it did not finish within {limit}")));
         result.with_context(|| format!("the {name} command ({binary}) failed"))

@@ -1,5 +1,6 @@
 //! Volume snapshots in restic's repository format. `store.rs` lists and restores snapshots,
-//! `schedule.rs` decides when to take one, and `take.rs` takes it.
+//! `schedule.rs` decides when to take one, and `take.rs` takes it. `releases.rs` takes the one that
+//! precedes a release.
 //!
 //! Snapshots are taken by the node that hosts the volume. Each volume has its own repository, which
 //! is replicated on other nodes. `offsite.rs` copies from there to the backup destination.
@@ -12,6 +13,7 @@ pub mod credentials;
 mod gateway;
 pub mod offsite;
 pub mod offsite_status;
+pub mod releases;
 pub mod replicas;
 pub mod restic;
 pub mod routes;
@@ -40,9 +42,11 @@ pub(super) fn start(setup: &mut Setup) {
     setup.peers.register::<CredentialsRequest>();
     setup.peers.register::<RecordSnapshots>();
     setup.peers.register_stream::<TakeSnapshot>();
+    setup.peers.register_stream::<releases::CaptureVolumes>();
     setup.peers.register_stream::<UseReplica>();
     setup.peers.register_stream::<UseBucket>();
     setup.task("snapshot-volumes", |app| Arc::clone(app.extension::<Snapshots>()).watch_volumes());
+    setup.server_task("release-snapshots", releases::watch_releases);
     setup.task("snapshot-verification", |app| {
         Arc::clone(app.extension::<Snapshots>()).verify_local()
     });

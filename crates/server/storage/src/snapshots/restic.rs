@@ -630,6 +630,7 @@ impl Repository {
             readable: std::env::var_os("SSL_CERT_FILE").map(PathBuf::from).into_iter().collect(),
             writable: vec![work.clone()],
             working_dir: "/".into(),
+            user_ids: None,
         };
         if let Some((dir, is_writable)) = run.volume {
             if is_writable { &mut tool.writable } else { &mut tool.readable }.push(dir.to_owned());

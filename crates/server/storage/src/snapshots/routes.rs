@@ -71,10 +71,11 @@ async fn take(
             "{volume} belongs to a preview, which has no snapshots"
         )));
     }
-    if reason == SnapshotReason::Scheduled {
-        return Err(ApiError::malformed(
-            "the reason scheduled is reserved for scheduled snapshots",
-        ));
+    if matches!(reason, SnapshotReason::Scheduled | SnapshotReason::BeforeRelease) {
+        return Err(ApiError::malformed(format!(
+            "the reason {} is reserved for the cluster",
+            reason.as_str()
+        )));
     }
 
     let current = view

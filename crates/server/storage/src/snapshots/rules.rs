@@ -7,6 +7,8 @@ use conduct_model::{SnapshotPolicy, SortedSet, TimeSpan, WallTime};
 /// Delay before a failed snapshot is retried, unless the schedule's interval is shorter.
 pub(super) const RETRY_DELAY: TimeSpan = TimeSpan::secs(5 * 60);
 const CLOCK_SKEW_MAX: TimeSpan = TimeSpan::secs(5 * 60);
+/// As many as a project's history has releases.
+const RELEASE_SNAPSHOTS_MAX: usize = 10;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// Whether a scheduled snapshot is due, given the times of the newest snapshot and of the last
@@ -45,8 +47,13 @@ pub(super) fn select_for_deletion<'a>(
     let snapshots = &snapshots[..end];
 
     let mut counted = 0;
+    let mut releases = 0;
     let mut days = SortedSet::new();
     let is_kept = |snapshot: &&Snapshot| match (snapshot.expires_at, policy) {
+        (Some(expires_at), _) if snapshot.reason == SnapshotReason::BeforeRelease => {
+            releases += 1;
+            now < expires_at.0 && releases <= RELEASE_SNAPSHOTS_MAX
+        }
         (Some(expires_at), _) => now < expires_at.0,
         (None, None) => true,
         (None, Some(policy)) => {
@@ -64,15 +71,15 @@ pub(super) fn select_for_deletion<'a>(
 }
 
 /// Returns when a snapshot expires, if ever. All snapshots of a removed volume expire at
-/// `removal_expires_at`. Otherwise, only the snapshots taken to make a restore or removal undoable
-/// expire, after `undo_window`.
+/// `removal_expires_at`. Otherwise, only the snapshots taken to make a restore, release or removal
+/// undoable expire, after `undo_window`.
 pub(super) fn expiry(
     snapshot: &Snapshot,
     undo_window: TimeSpan,
     removal_expires_at: Option<WallTime>,
 ) -> Option<WallTime> {
     let is_for_undo =
-        matches!(snapshot.reason, SnapshotReason::BeforeRestore | SnapshotReason::BeforeRemove);
+        !matches!(snapshot.reason, SnapshotReason::Manual | SnapshotReason::Scheduled);
     removal_expires_at.or(is_for_undo.then(|| add_span(snapshot.taken_at.0, undo_window)))
 }
 

@@ -130,7 +130,8 @@ impl Snapshots {
         };
         let Some(_guards) = group.iter().map(try_lock).collect::<Option<Vec<_>>>() else { return };
         // `take_locked` reports its own outcome.
-        let _ = Box::pin(self.take_locked(volume, &group, reason, &watch::Sender::default())).await;
+        let _ = Box::pin(self.take_locked(volume, &group, reason, None, &watch::Sender::default()))
+            .await;
     }
 
     /// Returns whether a local volume's snapshots need a longer pause than its policy allows.

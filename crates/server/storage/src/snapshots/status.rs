@@ -130,12 +130,20 @@ pub(super) fn snapshot_group(
             SnapshotReason::Scheduled => {
                 is_healthy && policy.every.is_some() && policy.every <= own_interval
             }
-            SnapshotReason::Manual | SnapshotReason::BeforeRestore => {
-                policy.every.is_some() || own_interval.is_none()
-            }
+            SnapshotReason::Manual
+            | SnapshotReason::BeforeRestore
+            | SnapshotReason::BeforeRelease => policy.every.is_some() || own_interval.is_none(),
         }
     };
     group.into_iter().filter(|copy| copy.volume == *volume || joins(&copy.volume)).collect()
+}
+
+/// Returns whether a release that may migrate data takes a snapshot of the volume by default. The
+/// status of an earlier copy counts, so that a release right after a failover gets its snapshot.
+pub fn has_release_snapshots(view: &View, volume: &VolumeId) -> bool {
+    let status = view.objects.get::<SnapshotStatus>(&volume.to_string());
+    status.is_some_and(|status| !status.is_plain_directory && !status.lacks_restic)
+        && snapshot_policy(view, volume).is_some_and(|(.., policy)| policy.every.is_some())
 }
 
 /// Returns a volume's snapshot interval. Returns `None` if the volume has no snapshot schedule, or

@@ -50,7 +50,7 @@ const OFFSITE_LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Snapshots {
     pub(super) settings: Settings,
-    pub(super) restic: Restic,
+    pub(crate) restic: Restic,
     pub node: NodeHandle,
     pub net: Net,
     pub runtime: Runtime,
@@ -76,6 +76,8 @@ pub type Labels = [(&'static str, String); 1];
 pub struct VolumeState {
     /// Lock that is held while the volume's snapshot repositories are being modified.
     pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Locked for reading from the instant of a release's snapshot until it is stored.
+    pub(super) uploads: Arc<tokio::sync::RwLock<()>>,
     /// Local snapshot status. Can be newer than the replicated one while the node has no quorum.
     pub status: Option<SnapshotStatus>,
     pub(super) last_failure: Option<WallTime>,
@@ -134,6 +136,10 @@ impl Snapshots {
         selector: &str,
         dir: &Path,
     ) -> anyhow::Result<()> {
+        // The snapshot may be one that is still being stored.
+        let uploads = self.volumes().get(volume).map(|state| Arc::clone(&state.uploads));
+        drop(uploads.unwrap_or_default().write().await);
+
         let _permit = self.restores.acquire(&Source::project(project)).await;
         let (found, list) = self.read_with_offsite(volume).await?;
         let Snapshot { taken_at, size_bytes, .. } = *list.find(selector)?;

@@ -11,15 +11,17 @@ use conduct_base::clock;
 use conduct_base::node::random_id;
 use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_io::tasks::spawn_once;
-use conduct_model::{SortedMap, TimeSpan, VolumeCopy, VolumeId};
+use conduct_model::{InstanceId, SnapshotPolicy, SortedMap, TimeSpan, VolumeCopy, VolumeId};
 use conduct_net::Sender;
-use conduct_node::{Command, InstanceState};
+use conduct_node::{Command, InstanceState, View};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::timeout;
 
-use crate::snapshots::capture::{Capture, Job, MOVED, PauseExceeded, Progress, Source, begin_step};
+use crate::snapshots::capture::{
+    Capture, Frozen, Job, MOVED, PauseExceeded, Progress, Source, begin_step,
+};
 use crate::snapshots::replicas::Replicas;
 use crate::snapshots::restic::{Backup, Location, Repository, find_restic};
 use crate::snapshots::rules;
@@ -64,22 +66,28 @@ impl Snapshots {
         begin_step(progress, "waiting for another snapshot");
         let view = self.node.view().await.map_err(|error| error.to_string())?;
         let group = snapshot_group(&view, volume, reason);
-        // Groups are sorted, so overlapping ones cannot deadlock.
+        let _guards = self.lock_all(&group).await;
+        Box::pin(self.take_locked(volume, &group, reason, None, progress)).await
+    }
+
+    /// Takes the write locks of a group. Groups are sorted, so overlapping ones cannot deadlock.
+    pub(super) async fn lock_all(&self, group: &[VolumeCopy]) -> Vec<OwnedMutexGuard<()>> {
         let mut guards = Vec::new();
-        for copy in &group {
+        for copy in group {
             let lock = self.update(&copy.volume, |state| Arc::clone(&state.write_lock));
             guards.push(lock.lock_owned().await);
         }
-        Box::pin(self.take_locked(volume, &group, reason, progress)).await
+        guards
     }
 
     /// Takes a snapshot of `volume` and the rest of its `group`, whose write locks the caller
-    /// holds. Reports the outcomes as events and in the metrics.
+    /// holds, or stores the one in `frozen`. Reports the outcomes as events and in the metrics.
     pub(super) async fn take_locked(
         &self,
         volume: &VolumeId,
         group: &[VolumeCopy],
         reason: SnapshotReason,
+        frozen: Option<Frozen>,
         progress: &Progress,
     ) -> Result<SnapshotReport, String> {
         let view = self.node.latest_view();
@@ -88,7 +96,8 @@ impl Snapshots {
         }
 
         begin_step(progress, "preparing");
-        let (sources, capture) = match Box::pin(self.capture(group, reason, progress)).await {
+        let (sources, capture) = match Box::pin(self.capture(group, reason, frozen, progress)).await
+        {
             Ok(captured) => captured,
             Err(error) => {
                 let outcome = Err(format!("{error:#}"));
@@ -136,7 +145,7 @@ impl Snapshots {
         Ok(report)
     }
 
-    async fn report(&self, copy: &VolumeCopy, outcome: &Result<SnapshotReport, String>) {
+    pub(super) async fn report(&self, copy: &VolumeCopy, outcome: &Result<SnapshotReport, String>) {
         let volume = &copy.volume;
         let summary = match outcome {
             Ok(SnapshotReport { snapshot, paused_ms, warnings, .. }) => {
@@ -171,6 +180,7 @@ impl Snapshots {
         &self,
         group: &[VolumeCopy],
         reason: SnapshotReason,
+        frozen: Option<Frozen>,
         progress: &Progress,
     ) -> anyhow::Result<(Vec<Source>, Capture)> {
         let mut sources = Vec::new();
@@ -178,7 +188,11 @@ impl Snapshots {
             sources.push(self.prepare(copy).await?);
         }
 
-        let capture = Job { snapshots: self, sources: &sources, reason, progress }.run().await;
+        let job = Job { snapshots: self, sources: &sources, reason, progress };
+        let capture = match frozen {
+            Some(frozen) => job.read_snapshots(frozen).await,
+            None => job.run().await,
+        };
         for Source { copy, repository, .. } in &sources {
             let volume = &copy.volume;
             if capture.is_err()
@@ -200,14 +214,7 @@ impl Snapshots {
         let credentials = self.credentials(volume, true).await?;
         let repository = self.open_for_writing(volume, &credentials).await?;
 
-        let view = self.node.view().await?;
-        let declared = snapshot_policy(&view, volume);
-        let mut instances = declared.iter().flat_map(|(_, spec, _)| &spec.instances);
-        let ready = instances.find(|(_, instance)| {
-            instance.node == view.node && instance.state == InstanceState::Ready
-        });
-        let instance = ready.map(|(id, _)| *id);
-        let policy = declared.as_ref().map_or_default(|(.., policy)| policy.clone());
+        let (policy, instance) = policy_and_instance(&*self.node.view().await?, volume);
         Ok(Source { copy: copy.clone(), policy, instance, credentials, repository })
     }
 
@@ -247,7 +254,8 @@ impl Snapshots {
         let id = originals.find(|(original, _)| original.starts_with(&backup.summary.snapshot_id));
         let taken = all.iter().find(|snapshot| id.is_some_and(|(_, id)| *id == snapshot.id));
         report.snapshot = taken.context("the repository does not list the new snapshot")?.clone();
-        if reason != SnapshotReason::BeforeRestore {
+        // These snapshots expire, so they must not postpone scheduled ones.
+        if !matches!(reason, SnapshotReason::BeforeRestore | SnapshotReason::BeforeRelease) {
             let newest = NewestSnapshot {
                 id: report.snapshot.id.clone(),
                 taken_at: report.snapshot.taken_at.0,
@@ -291,6 +299,19 @@ impl Snapshots {
         }
         Ok(repository)
     }
+}
+
+/// Returns a local volume's snapshot policy, and the instance in which its hooks run.
+pub(super) fn policy_and_instance(
+    view: &View,
+    volume: &VolumeId,
+) -> (SnapshotPolicy, Option<InstanceId>) {
+    let Some((_, spec, policy)) = snapshot_policy(view, volume) else { return Default::default() };
+    let ready = spec
+        .instances
+        .iter()
+        .find(|(_, instance)| instance.node == view.node && instance.state == InstanceState::Ready);
+    (policy, ready.map(|(id, _)| *id))
 }
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

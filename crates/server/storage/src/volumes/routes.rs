@@ -34,7 +34,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::images::access::LayerAccess;
 use crate::images::staged::StagingArea;
-use crate::snapshots::status::{possible_loss, remote_snapshot_time, volume_users};
+use crate::snapshots::status::{
+    has_release_snapshots, possible_loss, remote_snapshot_time, volume_users,
+};
 use crate::volumes::replicas::{
     describe_replica, explain_single_copy, find_recovery, is_failing_over, is_suspended, location,
 };
@@ -117,7 +119,7 @@ pub async fn change(
     let is_removal = matches!(action, VolumeAction::Remove | VolumeAction::Abandon);
     if is_removal || action == VolumeAction::Lock {
         check_unshared(&view, &id, true)?;
-    } else if change.action == api::VolumeAction::Restore {
+    } else if matches!(change.action, api::VolumeAction::Restore | api::VolumeAction::Replace) {
         check_unshared(&view, &id, false)?;
     }
     if !may_be_new && !view.volumes.contains_key(&id) {
@@ -344,6 +346,14 @@ fn parse_action(
                 "others needs the action restore, a snapshot time and no size",
             ));
         }
+        (A::Import | A::Replace, ..) if is_preview(id.project.as_str()) => {
+            return Err(ApiError::conflict("data cannot be imported into a preview"));
+        }
+        (A::Import | A::Replace, None, None) => {
+            let is_new = change.action == A::Import;
+            let snapshot = if is_new { Volume::IMPORT } else { Volume::REPLACING_IMPORT }.into();
+            ("import into volume", VolumeAction::Restore { snapshot, node, size_bytes })
+        }
         (A::Lock, None, None) => ("lock volume", VolumeAction::Lock),
         (A::Create, None, None) => ("create volume", VolumeAction::Create { node, size_bytes }),
         (A::Move, None, None) => ("move volume", VolumeAction::Move { node, size_bytes }),
@@ -380,7 +390,7 @@ pub fn allowed_id(client: &Client, name: &str) -> Result<VolumeId, ApiError> {
 }
 
 /// Parses the name of a further volume whose data a request reads or replaces.
-fn allowed_data(view: &View, client: &Client, name: &str) -> Result<VolumeId, ApiError> {
+pub(crate) fn allowed_data(view: &View, client: &Client, name: &str) -> Result<VolumeId, ApiError> {
     let id = allowed_id(client, name)?;
     host_access::check_volume(view, client, &id)?;
     if id.name.as_str().starts_with(Volume::HOST_PREFIX) {
@@ -410,6 +420,18 @@ pub(crate) fn granted_id(client: &Client, name: &str) -> Option<VolumeId> {
         client.has_grant(DATA_SCOPE, id.project.as_str())
             && !id.name.as_str().starts_with(Volume::HOST_PREFIX)
     })
+}
+
+/// Checks that a client may restore a volume as part of a rollback.
+pub async fn check_replaceable(
+    app: &App,
+    view: &View,
+    client: &Client,
+    id: &VolumeId,
+) -> Result<(), ApiError> {
+    host_access::check_volume(view, client, id)?;
+    check_unshared(view, id, false)?;
+    quotas::admit(app, &id.project, QuotaRequest::Volume(id, None)).await.map(drop)
 }
 
 fn check_unshared(view: &View, id: &VolumeId, includes_stopped: bool) -> Result<(), ApiError> {
@@ -605,6 +627,7 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
         snapshot_at: remote_snapshot_time(view, id).map(Timestamp),
         possible_loss,
         is_unprotected: is_unprotected == Some(true),
+        has_release_snapshots: has_release_snapshots(view, id),
         is_named: view.specs.values().flat_map(|spec| &spec.descriptor).any(|user| {
             user.project.name == id.project && user.named_volumes.contains(&id.name)
                 || user.volumes.external.get(&id.name) == Some(id)

@@ -2,14 +2,13 @@
 //! terminal.
 
 use std::io;
-use std::time::Duration;
 
 use axum::extract::{Path, Query, Request};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use conduct_access::sessions::Sessions;
+use conduct_access::upgrades::{accept_raw, upgrade};
 use conduct_api::{
     SESSION_PROTOCOL, SessionAction, SessionFrame, SessionQuery, SessionRequest, paths,
 };
@@ -19,17 +18,14 @@ use conduct_base::error::ApiError;
 use conduct_base::host_access;
 use conduct_base::peers::{ByteStream, Duplex, StreamRequest};
 use conduct_base::route::Route;
-use conduct_io::tasks::spawn_once;
 use conduct_model::errors::with_causes;
 use conduct_net::Sender;
 use futures_util::{SinkExt as _, StreamExt as _};
-use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio_websockets::{Limits, Message, ServerBuilder};
 
-const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a session's description in the audit log.
 const ACTION_BYTES_MAX: usize = 200;
 /// Maximum size of a WebSocket message, large enough for any session frame.
@@ -116,36 +112,14 @@ async fn session(
         ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", text)
     })?;
 
-    let upgrade = hyper::upgrade::on(request);
-    spawn_once("session", async move {
-        let relay = async {
-            let mut to_client = TokioIo::new(upgrade.await.map_err(io::Error::other)?);
-            if is_web_socket {
-                relay_web_socket(to_client, to_instance).await
-            } else {
-                copy_bidirectional(&mut to_client, &mut to_instance).await.map(drop)
-            }
-        };
-        tokio::select! {
-            relayed = relay => tracing::debug!(?relayed, "session ended"),
-            () = wait_until_unauthorized(&app, &client) => {}
-            () = app.feed.stopped() => {}
+    let relay = move |mut to_client| async move {
+        if is_web_socket {
+            relay_web_socket(to_client, to_instance).await
+        } else {
+            copy_bidirectional(&mut to_client, &mut to_instance).await.map(drop)
         }
-        drop(slot);
-    });
-
-    Ok((StatusCode::SWITCHING_PROTOCOLS, [(header::CONNECTION, "upgrade")], handshake)
-        .into_response())
-}
-
-/// Validates an HTTP upgrade request for the raw `conduct-session` protocol and returns the
-/// response headers.
-fn accept_raw(request: &HeaderMap) -> Result<Response, ApiError> {
-    if request.get(header::UPGRADE).is_some_and(|protocol| protocol == SESSION_PROTOCOL) {
-        Ok([(header::UPGRADE, SESSION_PROTOCOL)].into_response())
-    } else {
-        Err(ApiError::malformed(format_args!("send the header Upgrade: {SESSION_PROTOCOL}")))
-    }
+    };
+    Ok(upgrade(app, client, request, handshake, slot, relay))
 }
 
 /// Validates a WebSocket handshake (RFC 6455) and returns the response headers. Cross-origin
@@ -202,20 +176,6 @@ async fn relay_web_socket(client: impl Duplex, instance: ByteStream) -> io::Resu
     tokio::select! {
         ended = input => ended,
         ended = output => ended,
-    }
-}
-
-/// Completes when the token is revoked or expires, or when the user logs out of the console.
-async fn wait_until_unauthorized(app: &App, client: &Client) {
-    let views = app.node.views();
-    let is_logged_in = || {
-        client
-            .principal
-            .session
-            .is_none_or(|session| app.extension::<Sessions>().get(session).is_some())
-    };
-    while client.check_token(&views.borrow()).is_ok() && is_logged_in() {
-        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
     }
 }
 

@@ -9,8 +9,9 @@ use conduct_base::app::host_of;
 use conduct_base::client::Client;
 use conduct_model::{ProjectName, RequestId, ServiceInfo, SortedMap, SpecId};
 use conduct_node::{
-    DeploymentFailure, DeploymentResult, DeploymentStage, Progress, Release, ReleaseHistory,
-    ReleaseKind, RolloutCommand, Verdict, View, rollout_name,
+    DataSnapshot, DeploymentFailure, DeploymentResult, DeploymentStage, Progress, Release,
+    ReleaseHistory, ReleaseKind, RestoreStage, RolloutCommand, SnapshotState, Verdict, View,
+    rollout_name,
 };
 
 /// Returns whether a project exists and is within the client's scope.
@@ -255,8 +256,17 @@ pub fn describe_release(
         },
         waits_for: awaited_job.map(|(spec, job)| api::AwaitedJob {
             service: view.project_service(spec).map_or_default(|(_, name)| name.to_owned()),
+            spec_id: spec.to_string(),
             release: job.release,
         }),
+        snapshot: match &release.snapshot {
+            SnapshotState::Taken(snapshot) => Some(describe_snapshot(release.number, snapshot)),
+            _ => None,
+        },
+        restores: release.restores.as_ref().map(|(before, data)| describe_snapshot(*before, data)),
+        data_step: current
+            .and_then(|status| describe_data_step(release, status))
+            .map(str::to_owned),
         message: stage.describe(&host) + remark.as_str(),
         failure: failure.map(|failure| failure.describe(&host)),
         failed_spec_id: match failure {
@@ -281,8 +291,41 @@ pub fn describe_release(
         described.message = "waiting for promotion".to_owned();
     } else if let (ReleaseState::Deploying, Some(job)) = (state, &described.waits_for) {
         described.message = job.to_string();
+    } else if let Some(step) = &described.data_step {
+        described.message.clone_from(step);
+    } else if described.failure.is_some()
+        && described.snapshot.is_some()
+        && release.restores.is_none()
+    {
+        let number = release.number;
+        described.message +=
+            &format!("; to roll back its data too: conduct rollback --with-data --before {number}");
     }
     described
+}
+
+fn describe_snapshot(before: u64, snapshot: &DataSnapshot) -> api::ReleaseSnapshot {
+    api::ReleaseSnapshot {
+        before,
+        release: snapshot.release,
+        taken_at: Timestamp(snapshot.at),
+        volumes: snapshot.volumes.keys().map(ToString::to_string).collect(),
+    }
+}
+
+fn describe_data_step(
+    release: &Release,
+    status: &conduct_node::Deployment,
+) -> Option<&'static str> {
+    match (&release.snapshot, status.restore.as_ref().map(|restore| &restore.stage)) {
+        _ if status.stage != DeploymentStage::Applying => None,
+        (SnapshotState::Pending { .. }, _) => Some("taking a snapshot of the volumes"),
+        (_, Some(RestoreStage::Requested | RestoreStage::Copying)) => Some("restoring the volumes"),
+        (_, Some(RestoreStage::Stopping | RestoreStage::Stopped)) => {
+            Some("stopping the services to switch to the restored volumes")
+        }
+        _ => None,
+    }
 }
 
 const fn describe_kind(kind: ReleaseKind) -> api::ReleaseKind {

@@ -25,11 +25,11 @@ use conduct_compose::is_project_name;
 use conduct_model::previews::is_preview;
 use conduct_model::{
     ProjectName, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SortedMap, SortedSet, SpecId,
-    TimeSpan, WallTime,
+    TimeSpan, VolumeId, WallTime,
 };
 use conduct_node::{
     Command, Definition, Edit, ProjectChange, ProjectService, QuotaRequest, Release, ReleaseKind,
-    RolloutAction, RolloutCommand, Secret, ServiceChange, View, rollout_name,
+    RolloutAction, RolloutCommand, Secret, ServiceChange, SnapshotChoice, View, rollout_name,
 };
 
 use crate::previews::isolation;
@@ -107,7 +107,8 @@ pub fn routes() -> Vec<Route> {
             Role::Deploy,
             paths::PROJECT_ROLLBACK,
             roll_back,
-            "Rolls back the project or one service by creating a new release from an earlier one.",
+            "Rolls back the project or one service by creating a new release from an earlier one. \
+             With `withData`, the volumes return to the snapshot from before a release too.",
         )
         .error(404, "The project does not exist")
         .error(409, "There is no earlier release, or the project is already rolling back"),
@@ -230,6 +231,11 @@ async fn deploy(
         env_files: payload
             .env_files
             .map(|paths| paths.iter().take(ENV_FILES_MAX).map(|path| truncate(path)).collect()),
+        snapshot: match payload.snapshot {
+            None => SnapshotChoice::Auto,
+            Some(true) => SnapshotChoice::Always,
+            Some(false) => SnapshotChoice::Never,
+        },
     };
     let edit =
         new_edit(&client, ProjectChange::Up(Box::new(definition)), payload.stop_timeout_seconds)?;
@@ -343,10 +349,20 @@ async fn roll_back(
     app: App,
     client: Client,
     Path(name): Path<String>,
-    Json(ProjectRollback { service, to, dry_run }): Json<ProjectRollback>,
+    Json(request): Json<ProjectRollback>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
-    let change = ProjectChange::Rollback { service, to };
-    if !dry_run {
+    let change = match request {
+        ProjectRollback { with_data: true, service: None, to: None, before, .. } => {
+            ProjectChange::RollbackWithData { before }
+        }
+        ProjectRollback { with_data: false, before: None, ref service, to, .. } => {
+            ProjectChange::Rollback { service: service.clone(), to }
+        }
+        _ => {
+            return Err(ApiError::malformed("withData takes before, instead of service and to"));
+        }
+    };
+    if !request.dry_run {
         return change_project(&app, client, &name, change, None).await.map(Json);
     }
 
@@ -465,6 +481,10 @@ async fn check_and_send(
         // Two users who roll back the same release at the same time must not undo each other.
         *to = Some(target);
     }
+    for name in preview.restores.iter().flat_map(|(_, snapshot)| snapshot.volumes.keys()) {
+        let volume = VolumeId { project: project.clone(), name: name.clone() };
+        conduct_storage::volumes::routes::check_replaceable(app, view, client, &volume).await?;
+    }
 
     if let Err(error) = remove_unused_secret_versions(app, view).await {
         tracing::warn!("could not remove unused secret versions: {}", error.text);
@@ -531,6 +551,9 @@ fn describe_for_audit(
             release.services.iter().filter(|(name, new)| change.selects(name) && !new.is_kept);
         let names = Vec::from_iter(changed.map(|(name, _)| name.as_str()));
         subject = format!("{} in {subject}", names.join(", "));
+    }
+    if let Some((number, _)) = &release.restores {
+        subject += &format!(", with the data from before release {number}");
     }
     for secret in &release.changed_secrets {
         subject += &format!(", with a new value of the secret {secret}");
