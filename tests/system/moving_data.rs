@@ -345,4 +345,16 @@ fn a_project_moves_from_docker_without_losing_a_write() {
     project.run("stop web").ok();
     project.run("volume export shop/uploads copy").ok();
     assert_same_trees(&project.path("copy"), &uploads);
+
+    project.run("exec db -- psql -U postgres -c insert/**/into/**/writes/**/values(-1)").ok();
+    project.run("stop").ok();
+    project.run("volume export shop/data data.tar").ok();
+    let data = uploads.join("../../shop_data/_data");
+    let archive = project.path("data.tar");
+    shell(&data, &format!("rm -r ./*; tar -xf {archive:?} --numeric-owner --xattrs"));
+    engine.run(&["start", "db"]).ok();
+    eventually("Docker has the row that the cluster has written", || {
+        let row = query_docker(&engine, "SELECT * FROM writes WHERE id = -1");
+        holds(row.stdout.contains("(1 row)"), row)
+    });
 }

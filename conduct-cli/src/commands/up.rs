@@ -384,7 +384,9 @@ async fn move_from_docker<'p>(
         Err(Error::Failure(failure)) => failure.exit == Exit::Failed,
         Err(Error::Client(error)) => error.status().is_some_and(|status| status < 500),
     };
-    if has_failed && let Err(error) = docker.resume(session).await {
+    if result.is_ok() {
+        session.hint("Keep Docker from starting the project again: docker compose down");
+    } else if has_failed && let Err(error) = docker.resume(session).await {
         let reason = session.explain(error).message;
         session.output.warning(format_args!("could not start the Docker project again: {reason}"));
     }
