@@ -232,6 +232,11 @@ fn a_rollback_with_data_restores_all_volumes_and_can_be_undone() {
     assert_eq!(state(&project), "3 | 1 2 3 | early late ");
     project.run("rollback --with-data --yes").ok();
     assert_eq!(state(&project), "1 | 1 2 | early late ");
+
+    project.run("rollback").ok();
+    project.run("exec web touch /data/later").ok();
+    project.run("rollback --with-data --yes").ok();
+    assert_eq!(state(&project), "1 | 1 2 | early late ");
 }
 
 const ON_DOCKER: &str = "
@@ -308,12 +313,12 @@ fn a_project_moves_from_docker_without_losing_a_write() {
 
     let empty = project.run("up web");
     assert!(empty.stderr.contains("uploads starts empty, but Docker has"), "{empty:?}");
-    project.run("up --import-from-docker").failed(5, "runs both on Docker and in the cluster");
+    project.run("up --import-from-docker").failed(5, "already runs in the cluster");
     project.run("down").ok();
     project.run("up --import-from-docker").failed(2, "shop/uploads will be replaced");
 
     project.write(&ON_DOCKER.replace("sleep 9999", "'false'"));
-    project.run("up --import-from-docker --yes").failed(1, "Returning shop to Docker");
+    project.run("up --import-from-docker --yes").failed(1, "Restarting shop on Docker");
     assert_eq!(running(), 2);
 
     project.write(ON_DOCKER);

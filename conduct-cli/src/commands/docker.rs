@@ -2,14 +2,14 @@
 //!
 //! GNU tar reads each volume twice: completely while Docker serves, and incrementally after it has
 //! stopped. A shell on Docker's machine stops the containers, and starts them again if this process
-//! dies before it hands over to the cluster.
+//! dies before the cutover.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
-use conduct_api::{DownQuery, ProjectRelease};
+use conduct_api::{DownQuery, ProjectRelease, ReleaseKind, ReleaseState};
 use conduct_compose::Project;
 use conduct_model::SortedMap;
 use serde::Deserialize;
@@ -18,6 +18,7 @@ use super::node::ssh::script_command;
 use super::volume::tar::{GNU_CREATE_OPTIONS, GNU_OPTIONS, Import, copy_output, find_settled};
 use crate::compose::Plan;
 use crate::errors::Error;
+use crate::retry::retry;
 use crate::session::Session;
 use crate::shell::quote;
 use crate::{Exit, Failure, OrFail as _, decimal_size, releases};
@@ -45,8 +46,9 @@ const GUARD: &str = r#"
 trap '' HUP INT TERM PIPE
 dir=$(mktemp -d)
 echo "$dir"
-if read -r line && [ $# -gt 0 ]; then docker stop "$@" > /dev/null && echo stopped; read -r line || docker start "$@" > /dev/null; else echo stopped; cat; fi
-status=$?
+all() { command=$1; shift; [ $# = 0 ] || docker "$command" "$@" > /dev/null; }
+status=0
+if read -r line; then all stop "$@" && echo stopped && read -r line || { all start "$@"; status=1; }; fi
 rm -rf "$dir"
 exit $status
 "#;
@@ -122,7 +124,8 @@ pub(super) struct DockerProject {
     /// The SSH destination, unless Docker runs on this machine.
     host: Option<String>,
     name: String,
-    running: Vec<String>,
+    /// The names of the running containers, quoted for a shell.
+    running: String,
     /// The directory of each volume, keyed by its ID in the cluster, and whether it exists there.
     volumes: SortedMap<String, (String, bool)>,
 }
@@ -150,28 +153,22 @@ impl DockerProject {
             container.config["Labels"]["com.docker.compose.project"] == *name
         });
         let running = own.iter().filter(|container| container.state.running);
-        let running = Vec::from_iter(running.map(|container| container.name[1..].to_owned()));
+        let running =
+            Vec::from_iter(running.map(|container| quote(&container.name[1..]))).join(" ");
 
-        if plan
-            .current
-            .iter()
-            .flat_map(|current| &current.services)
-            .any(|service| service.scale > 0)
-        {
-            if running.is_empty() {
-                session
-                    .output
-                    .note(format_args!("{name} has already moved, so nothing is imported."));
+        let mut services = plan.current.iter().flat_map(|current| &current.services);
+        if services.any(|service| service.scale > 0) {
+            if running.is_empty() && plan.volumes.0.values().any(|volume| volume.is_imported) {
+                session.output.note(format_args!("{name} has already moved."));
                 return Ok(None);
             }
             let down = session.command_in(&name, "down").await;
-            let failure = Failure::new(
+            return Err(Failure::new(
                 Exit::Rejected,
-                format_args!("{name} runs both on Docker and in the cluster"),
-            );
-            return Err(failure
-                .hint(format_args!("To replace its data with Docker's, first run: {down}"))
-                .into());
+                format!("{name} already runs in the cluster"),
+            )
+            .hint(format_args!("To replace its data with Docker's, first run: {down}"))
+            .into());
         }
 
         let mut found = DockerProject { host, name, running, volumes: SortedMap::new() };
@@ -252,8 +249,7 @@ impl DockerProject {
     /// Copies the volumes, and stops Docker for the last pass.
     pub(super) async fn import(&self, session: &mut Session<'_>) -> Result<Guard, Error> {
         const CONTEXT: &str = "could not stop the Docker project";
-        let containers = Vec::from_iter(self.running.iter().map(|name| quote(name))).join(" ");
-        let script = format!("root sh -c {} sh {containers}", quote(GUARD.trim()));
+        let script = format!("root sh -c {} sh {}", quote(GUARD.trim()), self.running);
         let mut command = script_command(self.host.as_deref(), &script);
         let mut shell = command
             .stdin(Stdio::piped())
@@ -274,7 +270,10 @@ impl DockerProject {
         }
 
         session.output.note(format_args!("Stopping {} on Docker", self.name));
-        guard.advance().and_then(|()| guard.read_line()).or_fail(Exit::Failed, CONTEXT)?;
+        // The imports must send heartbeats for as long as the containers take to stop.
+        let stop = move || guard.advance().and_then(|()| guard.read_line()).map(|_| guard);
+        let stopped = tokio::task::spawn_blocking(stop).await.or_fail(Exit::Failed, CONTEXT)?;
+        let guard = stopped.or_fail(Exit::Failed, CONTEXT)?;
         let mut complete = Vec::new();
         for (id, mut import, changes) in imports {
             let size = decimal_size(import.send(changes, session).await?);
@@ -307,12 +306,21 @@ impl DockerProject {
         move |archive| copy_output(&mut command, archive)
     }
 
-    /// Removes a failed deployment from the cluster, and starts Docker again.
+    /// Removes the project from the cluster and starts Docker again, unless the deployment may still
+    /// succeed.
     pub(super) async fn resume(&self, session: &mut Session<'_>) -> Result<(), Error> {
-        session
-            .output
-            .note(format_args!("The deployment failed. Returning {} to Docker.", self.name));
-        match session.client()?.remove_project(&self.name, DownQuery::default()).await {
+        let client = session.client()?;
+        let project = retry(|| client.project(&self.name)).await?;
+        if let Some(last) = project.and_then(|mut project| project.releases.pop())
+            && last.kind != ReleaseKind::Down
+            && matches!(last.state, ReleaseState::Deploying | ReleaseState::Succeeded)
+        {
+            let message = format!("release {} has not failed", last.number);
+            return Err(Failure::new(Exit::Failed, message).into());
+        }
+
+        session.output.note(format_args!("Restarting {} on Docker", self.name));
+        match client.remove_project(&self.name, DownQuery::default()).await {
             Err(error) if error.status() == Some(404) => {}
             release => {
                 let release: ProjectRelease = release?;
@@ -320,8 +328,7 @@ impl DockerProject {
             }
         }
         if !self.running.is_empty() {
-            let containers = Vec::from_iter(self.running.iter().map(|name| quote(name))).join(" ");
-            run(self.host.as_deref(), &format!("root docker start {containers}"))?;
+            run(self.host.as_deref(), &format!("root docker start {}", self.running))?;
         }
         Ok(())
     }
@@ -341,7 +348,7 @@ impl Guard {
     }
 
     /// Leaves Docker stopped permanently.
-    pub(super) fn hand_over(mut self) -> Result<(), Failure> {
+    pub(super) fn cut_over(mut self) -> Result<(), Failure> {
         const CONTEXT: &str =
             "lost the connection to Docker's machine, which starts the project again";
         let status =
@@ -404,7 +411,7 @@ pub(super) async fn warn_about_empty_volumes(
         };
         if let Some((name, _)) = new.iter().find(is_same) {
             session.output.warning(format_args!(
-                "volume {name} starts empty, but Docker has the volume {docker}; to bring its data, \
+                "volume {name} starts empty, but Docker has the volume {docker}; to import its data, \
                  run conduct down, and then conduct up --import-from-docker"
             ));
         }

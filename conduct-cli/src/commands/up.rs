@@ -95,7 +95,8 @@ pub(crate) struct Args {
     /// Do not take a snapshot before a release that may migrate data
     #[arg(long, conflicts_with = "snapshot")]
     no_snapshot: bool,
-    /// Do not ask before deleting many files from a volume, or before an import. This does not approve secret commands
+    /// Do not ask before deleting many files from a volume, or before an import. This does not
+    /// approve secret commands
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -284,10 +285,7 @@ async fn deploy(
         create_volumes(project, session).await?;
         Box::pin(submit(args, files, &plan, session)).await?
     };
-    if args.no_wait {
-        return Ok(Exit::Done);
-    }
-    if args.aborts() {
+    if args.no_wait || args.aborts() {
         return Ok(Exit::Done);
     }
     plan.pruned.iter().for_each(|name| session.output.note(format_args!("{name}: removed")));
@@ -375,20 +373,14 @@ async fn move_from_docker<'p>(
         load_and_unpack(plan, session).await?;
     }
     create_volumes(project, session).await?;
-    guard.hand_over()?;
+    guard.cut_over()?;
 
     let result = submit(args, files, plan, session).await;
-    // After an interruption or a lost connection, the release may still succeed.
-    let has_failed = match &result {
-        Ok(_) => false,
-        Err(Error::Failure(failure)) => failure.exit == Exit::Failed,
-        Err(Error::Client(error)) => error.status().is_some_and(|status| status < 500),
-    };
     if result.is_ok() {
         session.hint("Keep Docker from starting the project again: docker compose down");
-    } else if has_failed && let Err(error) = docker.resume(session).await {
+    } else if let Err(error) = docker.resume(session).await {
         let reason = session.explain(error).message;
-        session.output.warning(format_args!("could not start the Docker project again: {reason}"));
+        session.output.warning(format_args!("the project stays stopped on Docker: {reason}"));
     }
     result
 }

@@ -108,7 +108,7 @@ enum Action {
     Rename(clone::NameArgs),
     /// Fill a volume from a directory or a tar archive
     ///
-    /// Keeps owners, modes, links, extended attributes and holes. The volume changes only once all data
+    /// Keeps owners, modes, links, extended attributes and sparse files. The volume changes only once all data
     /// has arrived. Replaced data remains on its node as an unused copy until you remove it.
     Import(tar::ImportArgs),
     /// Copy a volume's files to a directory or a tar archive

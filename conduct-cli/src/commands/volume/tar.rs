@@ -161,7 +161,7 @@ impl Import {
             let mut archive = BufWriter::with_capacity(SessionFrame::CONTENT_BYTES_MAX, writer);
             let written = write(&mut archive).and_then(|()| archive.flush());
             match written.and_then(|()| archive.get_ref().send(&[])) {
-                // The response says why the session has ended.
+                // The response says why the session has closed.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => drop(failed.send(error)),
                 _ => {}
             }
@@ -184,7 +184,7 @@ impl Import {
 
     /// Makes the imported data the volume's contents.
     pub(crate) async fn commit(self, session: &mut Session<'_>) -> Result<ChangeOutcome, Error> {
-        // If the session has ended, the volume reports the reason.
+        // If the session has closed, the volume reports the reason.
         let _ = self.frames.send(SessionFrame::Exit(0)).await;
         let target = self.volume.next_copy.clone().unwrap_or_default();
         follow_change(session, self.volume, &target).await

@@ -96,7 +96,7 @@ pub(crate) struct Confirmation {
     archive_holders: SortedSet<NodeKey>,
     /// Voters that cannot store the spec archives that the write references.
     archive_failures: SortedSet<NodeKey>,
-    /// Voters that answered the latest request with a disk failure.
+    /// Voters that responded to the latest request with a disk failure.
     disk_failures: SortedSet<NodeKey>,
     /// When each voter was last asked to confirm the write.
     requested_at: SortedMap<NodeKey, Time>,
@@ -498,7 +498,7 @@ impl Confirmation {
         self.requested_at.retain(|voter, _| voter_set.others.contains(voter));
 
         let is_in_flight = |at: &Time| now.since(*at) < VOTER_TIMEOUT;
-        // A disk may recover at any time, so its voter is retried like one that did not answer.
+        // A disk may recover at any time, so its voter is retried like one that did not respond.
         self.disk_failures.retain(|voter| self.requested_at.get(voter).is_some_and(is_in_flight));
         let pending =
             self.requested_at.iter().filter(|(_, at)| is_in_flight(at)).map(|(node, _)| *node);

@@ -126,23 +126,25 @@ impl Draft<'_> {
             return Err(AdmissionError::Conflict(text));
         };
 
-        match (&source.snapshot, &source.restores, &source.finished) {
-            (_, Some((_, restored)), Some((_, DeploymentResult::Failed(_))))
-                if before.is_none() =>
-            {
-                self.roll_back(None, Some(restored.release))
-            }
-            (_, Some((number, _)), _) if before.is_none() => {
-                Err(AdmissionError::Unchanged(format!(
-                    "release {} has already restored the data from before release {number}",
-                    source.number
-                )))
-            }
-            (SnapshotState::Taken(snapshot), ..) => {
-                self.roll_back(None, Some(snapshot.release))?;
-                self.release.restores = Some((source.number, snapshot.clone()));
-                Ok(())
-            }
+        let last = history.0.values().rfind(|release| release.changes_definition);
+        let is_current = last.is_some_and(|last| last.number == source.number);
+        let has_failed = matches!(source.finished, Some((_, DeploymentResult::Failed(_))));
+        let repeated = if before.is_none() { source.restores.as_ref() } else { None };
+        let mut restore = |number, snapshot: &DataSnapshot| {
+            self.roll_back(None, Some(snapshot.release))?;
+            self.release.restores = Some((number, snapshot.clone()));
+            Ok(())
+        };
+
+        match (repeated, &source.snapshot) {
+            (Some((number, snapshot)), _) if !is_current => restore(*number, snapshot),
+            // The volumes have switched, but the services did not start.
+            (Some((_, snapshot)), _) if has_failed => self.roll_back(None, Some(snapshot.release)),
+            (Some((number, _)), _) => Err(AdmissionError::Unchanged(format!(
+                "release {} has already restored the data from before release {number}",
+                source.number
+            ))),
+            (None, SnapshotState::Taken(snapshot)) => restore(source.number, snapshot),
             _ => Err(AdmissionError::Conflict(format!(
                 "there is no snapshot from before release {}\n\
                  choose a release that has one in conduct history, and add: --before RELEASE",

@@ -564,6 +564,8 @@ pub struct Volume {
     /// volume with the same name. `None` if it began with a restore, and so continues that history.
     pub origin: Option<VolumeEpoch>,
     pub single_copy: Option<SingleCopy>,
+    /// Whether the data originates from an import.
+    pub is_imported: bool,
 }
 
 /// The reason that a volume is not replicated by default.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_io::tasks::blocking;
-use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::block::{BlockDevice, activate_snapshots, lock_devices};
 use crate::directory::{CopyDir, reserve};
@@ -17,56 +17,24 @@ use crate::disk::available_bytes;
 
 /// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
 const STORE_BYTES_MIN: u64 = 16 << 20;
-/// Each snapshot of a volume slows down its writes, and reserves disk space.
-const SNAPSHOTS_MAX: usize = 4;
 
 /// A snapshot of a volume. Writes to the volume are slower until it is dropped.
 pub struct VolumeSnapshot {
     pause: Duration,
-    slots: Arc<SnapshotSlots>,
-    device: Option<SnapshotDevice>,
-}
-
-/// Limits the snapshots of one volume copy.
-pub(crate) struct SnapshotSlots {
-    devices: Arc<Semaphore>,
     /// All snapshots use the same mount point, because restic recognizes unchanged files by path.
     mount_point: Arc<Mutex<()>>,
-}
-
-impl Default for SnapshotSlots {
-    fn default() -> SnapshotSlots {
-        SnapshotSlots {
-            devices: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
-            mount_point: Arc::default(),
-        }
-    }
+    device: Option<SnapshotDevice>,
 }
 
 struct SnapshotDevice {
     dir: CopyDir,
     device: BlockDevice,
     mount_point: Option<OwnedMutexGuard<()>>,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl VolumeSnapshot {
-    /// Captures all volumes at one instant.
-    pub(crate) async fn take(
-        volumes: Vec<(CopyDir, Arc<SnapshotSlots>)>,
-    ) -> io::Result<Vec<VolumeSnapshot>> {
-        let mut permits = Vec::new();
-        for (_, slots) in &volumes {
-            permits
-                .push(Arc::clone(&slots.devices).acquire_owned().await.map_err(io::Error::other)?);
-        }
-        blocking(move || VolumeSnapshot::activate(volumes, permits)).await
-    }
-
-    fn activate(
-        volumes: Vec<(CopyDir, Arc<SnapshotSlots>)>,
-        permits: Vec<OwnedSemaphorePermit>,
-    ) -> io::Result<Vec<VolumeSnapshot>> {
+    /// Captures all volumes at one instant. This call blocks.
+    pub(crate) fn take(volumes: Vec<(CopyDir, Arc<Mutex<()>>)>) -> io::Result<Vec<VolumeSnapshot>> {
         let offline = || io::Error::other("the volume went offline on this node");
         let mut image_bytes = 0;
         for (dir, _) in &volumes {
@@ -92,16 +60,14 @@ impl VolumeSnapshot {
         drop(locks);
 
         let mut snapshots = Vec::new();
-        let prepared = devices.into_iter().zip(permits);
-        for (((dir, slots), (device, _permit)), origin) in
-            volumes.into_iter().zip(prepared).zip(origins)
+        for (((dir, mount_point), device), origin) in volumes.into_iter().zip(devices).zip(origins)
         {
             // A disk that DRBD has detached or is resyncing holds no consistent file system.
             if !dir.is_mounted()? || dir.is_replicated() && !origin.has_holder()? {
                 return Err(offline());
             }
-            let device = Some(SnapshotDevice { dir, device, mount_point: None, _permit });
-            snapshots.push(VolumeSnapshot { pause, slots, device });
+            let device = Some(SnapshotDevice { dir, device, mount_point: None });
+            snapshots.push(VolumeSnapshot { pause, mount_point, device });
         }
         Ok(snapshots)
     }
@@ -109,7 +75,7 @@ impl VolumeSnapshot {
     /// Mounts the snapshot once no other one of the volume is mounted, and returns the directory with
     /// its files. Concurrent callers must mount volumes in the same order.
     pub async fn mount(&mut self) -> io::Result<PathBuf> {
-        let guard = Arc::clone(&self.slots.mount_point).lock_owned().await;
+        let guard = Arc::clone(&self.mount_point).lock_owned().await;
         let mut own = self.device.take().expect("a snapshot is mounted before its release");
         own.mount_point = Some(guard);
         let mount = move || Ok((own.dir.mount_snapshot(own.device.path())?, own));

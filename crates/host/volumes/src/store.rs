@@ -26,7 +26,7 @@ use crate::error::VolumeError;
 use crate::growth;
 use crate::ids::OwnerMap;
 use crate::replication::{DesiredState, Evictor, Replica};
-use crate::snapshot::{SnapshotSlots, VolumeSnapshot};
+use crate::snapshot::VolumeSnapshot;
 use crate::transfer::{SentFiles, receive_tree, send_tree};
 use crate::wire::{Message, PassId, VolumeStream, Wire, canceled_error, protocol_error};
 
@@ -90,7 +90,8 @@ struct Work {
     running: Arc<RwLock<()>>,
     /// Lock that serializes creating, receiving and sending this volume copy.
     transfer: tokio::sync::Mutex<()>,
-    snapshots: Arc<SnapshotSlots>,
+    /// Locked while a copy-on-write snapshot of the copy is mounted.
+    snapshot: Arc<tokio::sync::Mutex<()>>,
     /// Token that is canceled to ask running operations, such as snapshots, to stop using this
     /// volume copy. It is then replaced with a fresh token.
     recall: Mutex<CancellationToken>,
@@ -546,11 +547,11 @@ impl Volumes {
         Ok(HeldCopy { dir, copy: self.dir(copy), work, recall, _running: running })
     }
 
-    /// Takes copy-on-write snapshots of several volumes at one instant. Waits if one has too many
-    /// snapshots, so concurrent callers must list volumes in the same order.
+    /// Takes copy-on-write snapshots of several volumes at one instant.
     pub async fn snapshot(&self, held: &[&HeldCopy]) -> io::Result<Vec<VolumeSnapshot>> {
-        let volumes = held.iter().map(|held| (held.copy.clone(), Arc::clone(&held.work.snapshots)));
-        VolumeSnapshot::take(volumes.collect()).await
+        let volumes = held.iter().map(|held| (held.copy.clone(), Arc::clone(&held.work.snapshot)));
+        let volumes = volumes.collect();
+        blocking(move || VolumeSnapshot::take(volumes)).await
     }
 
     /// Returns whether a copy lacks a dedicated file system, and therefore copy-on-write snapshots.

@@ -47,6 +47,8 @@ pub struct Volume {
     pub is_unprotected: bool,
     /// Whether a release that may migrate data takes a snapshot of the volume by default.
     pub has_release_snapshots: bool,
+    /// Whether the data originates from an import.
+    pub is_imported: bool,
     /// Whether a Compose file sets the volume's `name`, by which other projects can find it.
     pub is_named: bool,
     /// Whether a token with a project scope has access to the volume.

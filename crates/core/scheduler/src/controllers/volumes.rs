@@ -816,7 +816,10 @@ impl VolumeStep<'_> {
                 if conduct_model::Volume::is_initial_content(snapshot));
             if is_seeded || kind == OperationKind::Create {
                 volume.origin = Some(target.epoch);
+                volume.is_imported = false;
             }
+            volume.is_imported |= matches!(&kind, OperationKind::Restore { snapshot }
+                if conduct_model::Volume::is_import(snapshot));
             if let (Some(before), OperationKind::Move) = (volume.current.replace(target), &kind) {
                 self.mark_obsolete(&name, before.epoch);
             }

@@ -247,7 +247,7 @@ impl Job<'_> {
     }
 
     fn pause_limit(&self, source: &Source) -> Option<TimeSpan> {
-        // Disabling the pause relies on the hook's dump, which neither a rollback nor an undo imports.
+        // Disabling the pause relies on the hook's dump. These snapshots are restored as they are.
         let is_required = source.skips_before_hook()
             || matches!(self.reason, SnapshotReason::BeforeRemove | SnapshotReason::BeforeRelease);
         let limit = match source.policy.pause {

@@ -1,5 +1,5 @@
 //! Takes the snapshot that a release waits for. The project's owner asks each node for its volumes.
-//! With copy-on-write, a node responds as soon as it has the instant, and stores it afterward.
+//! With copy-on-write, a node responds once the snapshot is created, and stores it afterward.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,19 +152,19 @@ impl Snapshots {
         for copy in &group {
             held.push(self.runtime.volumes().hold(copy).await?);
             uploads.push(
-                self.update(&copy.volume, |state| Arc::clone(&state.uploads)).read_owned().await,
+                self.update(&copy.volume, |state| Arc::clone(&state.uploads.0)).read_owned().await,
             );
         }
 
         let progress = Progress::default();
+        let mut frozen = None;
+        if held.iter().all(HeldCopy::has_copy_on_write) {
+            let frozen = frozen.insert(self.freeze(&view, volumes, &held, &progress).await?);
+            // If the owner has stopped waiting, the snapshot only expires unused.
+            let _ = captured.send(frozen.taken_at);
+        }
+
         let store = async {
-            let mut frozen = None;
-            if held.iter().all(HeldCopy::has_copy_on_write) {
-                let taken_at =
-                    frozen.insert(self.freeze(&view, volumes, &held, &progress).await?).taken_at;
-                // If the owner has stopped waiting, the snapshot only expires unused.
-                let _ = captured.send(taken_at);
-            }
             let _guards = self.lock_all(&group).await;
             let reason = SnapshotReason::BeforeRelease;
             let report = self.take_locked(first, &group, reason, frozen, &progress).await;

@@ -77,13 +77,24 @@ pub struct VolumeState {
     /// Lock that is held while the volume's snapshot repositories are being modified.
     pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,
     /// Locked for reading from the instant of a release's snapshot until it is stored.
-    pub(super) uploads: Arc<tokio::sync::RwLock<()>>,
+    pub(super) uploads: Uploads,
     /// Local snapshot status. Can be newer than the replicated one while the node has no quorum.
     pub status: Option<SnapshotStatus>,
     pub(super) last_failure: Option<WallTime>,
     /// When a snapshot last failed because it kept the instances paused for too long. A retry would
     /// interrupt the service again, so the next attempt waits for the regular snapshot interval.
     pub(super) pause_timed_out_at: Option<WallTime>,
+}
+
+#[derive(Clone)]
+pub(super) struct Uploads(pub(super) Arc<tokio::sync::RwLock<()>>);
+
+impl Default for Uploads {
+    fn default() -> Uploads {
+        /// Each copy-on-write snapshot slows down the volume's writes, and reserves disk space.
+        const UPLOADS_MAX: u32 = 3;
+        Uploads(Arc::new(tokio::sync::RwLock::with_max_readers((), UPLOADS_MAX)))
+    }
 }
 
 /// A volume's repositories on the nodes.
@@ -137,8 +148,8 @@ impl Snapshots {
         dir: &Path,
     ) -> anyhow::Result<()> {
         // The snapshot may be one that is still being stored.
-        let uploads = self.volumes().get(volume).map(|state| Arc::clone(&state.uploads));
-        drop(uploads.unwrap_or_default().write().await);
+        let uploads = self.volumes().get(volume).map(|state| state.uploads.clone());
+        drop(uploads.unwrap_or_default().0.write().await);
 
         let _permit = self.restores.acquire(&Source::project(project)).await;
         let (found, list) = self.read_with_offsite(volume).await?;

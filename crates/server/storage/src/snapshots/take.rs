@@ -71,7 +71,7 @@ impl Snapshots {
     }
 
     /// Takes the write locks of a group. Groups are sorted, so overlapping ones cannot deadlock.
-    pub(super) async fn lock_all(&self, group: &[VolumeCopy]) -> Vec<OwnedMutexGuard<()>> {
+    pub(crate) async fn lock_all(&self, group: &[VolumeCopy]) -> Vec<OwnedMutexGuard<()>> {
         let mut guards = Vec::new();
         for copy in group {
             let lock = self.update(&copy.volume, |state| Arc::clone(&state.write_lock));

@@ -628,6 +628,7 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
         possible_loss,
         is_unprotected: is_unprotected == Some(true),
         has_release_snapshots: has_release_snapshots(view, id),
+        is_imported: volume.decided.as_ref().is_some_and(|decided| decided.is_imported),
         is_named: view.specs.values().flat_map(|spec| &spec.descriptor).any(|user| {
             user.project.name == id.project && user.named_volumes.contains(&id.name)
                 || user.volumes.external.get(&id.name) == Some(id)

@@ -54,11 +54,11 @@ const OPTIONS: [&str; 6] = [
 /// How long a node waits for a client to connect, send or receive.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// An archive ends with two blocks of zeros. Without that check, tar accepts one that was cut off.
+/// An archive ends with two blocks of zeros. Without that check, tar accepts a truncated one.
 const TRAILER_BYTES: usize = 1024;
 const MESSAGES_BYTES_MAX: u64 = 4096;
 /// An import grows the volume each time that this much has arrived. Small files take up to four
-/// times the space of their part of the archive.
+/// times the space of their part of the archive, and growth must stay a step ahead.
 const GROWTH_STEP_BYTES: usize = 16 << 20;
 const GROWTH_FACTOR: u64 = 8;
 
@@ -254,6 +254,8 @@ impl StreamRequest for ExportVolume {
 
     async fn serve(self, app: &App, _: Sender, stream: ByteStream) -> anyhow::Result<()> {
         run_session(stream, async |_input, output| {
+            let _guards =
+                app.extension::<Snapshots>().lock_all(std::slice::from_ref(&self.0)).await;
             let held = app.runtime.volumes().hold(&self.0).await?;
             tokio::select! {
                 result = export_from(app, &self.0.volume, &held, &output) => result?,
