@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -220,9 +221,10 @@ fn a_rollback_with_data_restores_all_volumes_and_can_be_undone() {
     project.run("rollback --with-data --yes --no-wait").ok();
     project.cluster[0].kill();
     project.cluster.start_node(0);
-    for _ in 0..2 {
-        project.run("rollback --with-data --yes").ok();
-        assert_eq!(state(&project), "1 | 1 | early ");
+    project.run("rollback --with-data --yes").ok();
+    assert_eq!(state(&project), "1 | 1 | early ");
+    for repeat in ["rollback --with-data --yes", "rollback --with-data --before 2 --yes"] {
+        assert!(project.run(repeat).ok().starts_with("Nothing to do"));
     }
     project.run("rollback --with-data --before 3 --yes").ok();
     assert_eq!(state(&project), "1 | 1 2 | early late ");
@@ -322,9 +324,10 @@ fn a_project_moves_from_docker_without_losing_a_write() {
     assert_eq!(running(), 2);
 
     project.write(ON_DOCKER);
-    let mut import = project.command("up --import-from-docker --yes").spawn().unwrap();
+    let mut import =
+        project.command("up --import-from-docker --yes").process_group(0).spawn().unwrap();
     eventually("Docker has stopped a container", || holds(running() < 2, ()));
-    import.kill().unwrap();
+    shell(&uploads, &format!("kill -KILL -{}", import.id()));
     import.wait().unwrap();
     let is_done = AtomicBool::new(false);
     eventually("Docker serves again", || {

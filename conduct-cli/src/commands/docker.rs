@@ -41,7 +41,7 @@ if [ -n "$ids" ]; then root docker volume inspect $ids; else echo []; fi
 "#;
 
 /// Prints a temporary directory. The first line of input stops the containers. Without a second one,
-/// they are started again.
+/// they are started again. It runs in its own session, so that no signal to this process reaches it.
 const GUARD: &str = r#"
 trap '' HUP INT TERM PIPE
 dir=$(mktemp -d)
@@ -62,23 +62,28 @@ const PASS_OPTIONS: &str =
 const FIRST_PASS: &str = r#"
 mkdir "$state"
 touch --date='3 seconds ago' "$state/start"
+find . ! -type d -printf '%i %p\0' > "$state/inodes"
 sync --file-system .
 tar -f - --index-file="$state/first" --warning=no-file-changed --warning=no-file-removed --warning=no-file-shrank . || [ $? = 1 ]
 "#;
 
 /// Writes two archives. One has the files that have changed, and lists each directory so that the
 /// node deletes the rest. Its snapshot file is new but backdated, because tar would otherwise trust
-/// that a renamed directory was copied. The other has what the indexes show to be still missing.
+/// that a renamed directory was copied. The other has the files that such a directory has put at a
+/// new path, those that the indexes show to be missing, and their hard links.
 const LAST_PASS: &str = r#"
 tar -f /dev/null --index-file=/dev/null --warning=no-new-directory --listed-incremental="$state/snapshot" .
 sed -z -i "1s/[0-9]*\$/$(stat -c %Y "$state/start")/" "$state/snapshot"
 tar -f - --index-file="$state/changed" --listed-incremental="$state/snapshot" .
 tar -f /dev/null --index-file="$state/all" .
+find . ! -type d ! -cnewer "$state/start" -printf '%i %p\0' | sort -z > "$state/unchanged"
+sort -z "$state/inodes" | comm -z -13 - "$state/unchanged" | cut -z -d ' ' -f 2- > "$state/moved"
+tar -f /dev/null --index-file="$state/missing" --null --files-from="$state/moved"
 volume=$PWD
 cd "$state"
 sed -i -E '/^d/d; s/^(\S+) +(\S+) +(\S+) +(\S+) +(\S+) +/\1 \2 \3 \4 \5 /' first changed all
 sort -o sent first changed
-sort all | comm -13 sent - > missing
+sort all | comm -13 sent - >> missing
 sed -n 's/^h.*\(" link to "\)/\1/p' missing | grep -F -f - all > links || [ $? = 1 ]
 sed -E '/^l/s/" -> ".*/"/; s/" link to "/\n/; s/^[^"]*"//; s/"$//; s/\\"/"/g' missing links | sort -u > names
 tar -f - --index-file=/dev/null --directory="$volume" --no-recursion --files-from="$state/names"
@@ -159,7 +164,9 @@ impl DockerProject {
         let mut services = plan.current.iter().flat_map(|current| &current.services);
         if services.any(|service| service.scale > 0) {
             if running.is_empty() && plan.volumes.0.values().any(|volume| volume.is_imported) {
-                session.output.note(format_args!("{name} has already moved."));
+                session.output.note(format_args!(
+                    "{name} has already moved. Later changes on Docker are not imported."
+                ));
                 return Ok(None);
             }
             let down = session.command_in(&name, "down").await;
@@ -249,7 +256,8 @@ impl DockerProject {
     /// Copies the volumes, and stops Docker for the last pass.
     pub(super) async fn import(&self, session: &mut Session<'_>) -> Result<Guard, Error> {
         const CONTEXT: &str = "could not stop the Docker project";
-        let script = format!("root sh -c {} sh {}", quote(GUARD.trim()), self.running);
+        let script =
+            format!("root setsid --wait sh -c {} sh {}", quote(GUARD.trim()), self.running);
         let mut command = script_command(self.host.as_deref(), &script);
         let mut shell = command
             .stdin(Stdio::piped())

@@ -375,12 +375,14 @@ async fn move_from_docker<'p>(
     create_volumes(project, session).await?;
     guard.cut_over()?;
 
-    let result = submit(args, files, plan, session).await;
+    let mut result = submit(args, files, plan, session).await;
     if result.is_ok() {
         session.hint("Keep Docker from starting the project again: docker compose down");
     } else if let Err(error) = docker.resume(session).await {
         let reason = session.explain(error).message;
         session.output.warning(format_args!("the project stays stopped on Docker: {reason}"));
+    } else if let Err(Error::Failure(failure)) = &mut result {
+        failure.hints = vec!["Docker serves the project again.".to_owned()];
     }
     result
 }

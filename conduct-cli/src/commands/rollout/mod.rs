@@ -153,7 +153,12 @@ async fn abort_release(session: &mut Session<'_>) -> Result<Exit, Error> {
     let subject = format!("{} of {name}", release.number);
     if release.state != conduct_api::ReleaseState::RolledBack {
         let text = format!("release {subject} was not rolled back: {}", release.message);
-        let hint = format!("Roll back: {}", session.command("rollback"));
+        let hint = match release.restores {
+            Some(_) => {
+                format!("Its data is restored. Finish: {}", session.command("rollback --with-data"))
+            }
+            None => format!("Roll back: {}", session.command("rollback")),
+        };
         return Err(Failure::new(Exit::Rejected, text).hint(hint).into());
     }
     session.report_done(&name, format_args!("Release {subject} was rolled back."))?;

@@ -130,6 +130,14 @@ impl Draft<'_> {
         let is_current = last.is_some_and(|last| last.number == source.number);
         let has_failed = matches!(source.finished, Some((_, DeploymentResult::Failed(_))));
         let repeated = if before.is_none() { source.restores.as_ref() } else { None };
+        let is_restored = last.is_some_and(|last| {
+            matches!(last.finished, Some((_, DeploymentResult::Succeeded)))
+                && last.restores.as_ref().is_some_and(|(number, _)| *number == source.number)
+        });
+        let unchanged = |number| {
+            let text = format!("the data from before release {number} has already been restored");
+            Err(AdmissionError::Unchanged(text))
+        };
         let mut restore = |number, snapshot: &DataSnapshot| {
             self.roll_back(None, Some(snapshot.release))?;
             self.release.restores = Some((number, snapshot.clone()));
@@ -140,10 +148,8 @@ impl Draft<'_> {
             (Some((number, snapshot)), _) if !is_current => restore(*number, snapshot),
             // The volumes have switched, but the services did not start.
             (Some((_, snapshot)), _) if has_failed => self.roll_back(None, Some(snapshot.release)),
-            (Some((number, _)), _) => Err(AdmissionError::Unchanged(format!(
-                "release {} has already restored the data from before release {number}",
-                source.number
-            ))),
+            (Some((number, _)), _) => unchanged(*number),
+            (None, _) if is_restored => unchanged(source.number),
             (None, SnapshotState::Taken(snapshot)) => restore(source.number, snapshot),
             _ => Err(AdmissionError::Conflict(format!(
                 "there is no snapshot from before release {}\n\

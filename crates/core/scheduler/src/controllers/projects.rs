@@ -1024,13 +1024,21 @@ fn wait_for_restore(slots: &mut Slots, request: DataRestore) -> Result<bool, Dep
     match deployment.restore.get_or_insert(request).stage.clone() {
         RestoreStage::Requested | RestoreStage::Copying | RestoreStage::Stopped => {}
         RestoreStage::Stopping => {
+            // The services keep running for as long as the jobs take to stop.
+            let is_job = |desired: &DesiredSpec| desired.requirements.lifecycle.runs_once();
+            let mut running = slots.assignment.instances().map(|(id, _)| id.spec);
+            let has_jobs = running.any(|spec| slots.desired.get(&spec).is_some_and(is_job));
+            drop(running);
             let started = slots.desired.iter().filter(|(spec, desired)| {
-                desired.is_started_service() && !has_completed(slots, **spec)
+                desired.is_started_service()
+                    && !has_completed(slots, **spec)
+                    && (!has_jobs || is_job(desired))
             });
             for spec in Vec::from_iter(started.map(|(spec, _)| *spec)) {
                 set_scale(slots, spec, 0);
             }
-            if !is_any_stopping(slots)
+            if !has_jobs
+                && !is_any_stopping(slots)
                 && let Some(restore) = &mut deployment_mut(slots).restore
             {
                 restore.stage = RestoreStage::Stopped;

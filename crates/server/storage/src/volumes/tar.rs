@@ -32,6 +32,7 @@ use conduct_net::Sender;
 use conduct_node::{OperationKind, VolumeView};
 use conduct_volumes::grow_for;
 use conduct_volumes::ids::{container_ids, process_user};
+use memchr::memmem;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, copy_bidirectional};
 use tokio::process::Child;
@@ -187,8 +188,10 @@ pub async fn import_into(app: &App, copy: &VolumeCopy, dir: &Path) -> anyhow::Re
 
         while let Some(first) = input.next_data().await? {
             let tar = spawn_tar(app, dir, user_ids, &args)?;
-            finish_tar(tar, &output, async |tar| extract(first, &mut input, tar, dir).await)
-                .await?;
+            finish_tar(tar, &output, async |tar| {
+                extract(first, &mut input, &output, tar, dir).await
+            })
+            .await?;
             // Sync now, to keep the last pass short.
             let data = std::fs::File::open(dir)?;
             blocking(move || Ok(nix::unistd::syncfs(data)?)).await?;
@@ -218,13 +221,18 @@ fn owners_for_import(app: &App, volume: &VolumeId) -> anyhow::Result<Option<(u32
 async fn extract(
     mut bytes: Vec<u8>,
     input: &mut Frames,
+    output: &mpsc::Sender<SessionFrame>,
     tar: &mut Child,
     dir: &Path,
 ) -> anyhow::Result<()> {
     let mut stdin = tar.stdin.take().expect("stdin is piped");
     let mut trailing_zeros = 0;
     let mut until_growth = 0;
+    let mut has_text_acls = false;
+    let mut has_acls = false;
     while !bytes.is_empty() {
+        has_text_acls |= memmem::find(&bytes, b" SCHILY.acl.access=").is_some();
+        has_acls |= memmem::find(&bytes, b" SCHILY.xattr.system.posix_acl_").is_some();
         if until_growth < bytes.len() {
             until_growth = GROWTH_STEP_BYTES;
             let dir = dir.to_owned();
@@ -241,6 +249,11 @@ async fn extract(
         bytes = input.next_data().await?.context("the archive is incomplete")?;
     }
     ensure!(trailing_zeros >= TRAILER_BYTES, "the data is not a complete tar archive");
+    // These name users, whom the node does not know.
+    if has_text_acls && !has_acls {
+        let warning = "ACLs from tar --acls are ignored; use tar --xattrs --xattrs-include='*'";
+        output.send(SessionFrame::Stderr(warning.into())).await?;
+    }
     Ok(())
 }
 

@@ -322,7 +322,7 @@ fn describe_data_step(
         (SnapshotState::Pending { .. }, _) => Some("taking a snapshot of the volumes"),
         (_, Some(RestoreStage::Requested | RestoreStage::Copying)) => Some("restoring the volumes"),
         (_, Some(RestoreStage::Stopping | RestoreStage::Stopped)) => {
-            Some("stopping the services to switch to the restored volumes")
+            Some("waiting for jobs and services to stop, to switch to the restored volumes")
         }
         _ => None,
     }
