@@ -84,8 +84,8 @@ cd "$state"
 sed -i -E '/^d/d; s/^(\S+) +(\S+) +(\S+) +(\S+) +(\S+) +/\1 \2 \3 \4 \5 /' first changed all
 sort -o sent first changed
 sort all | comm -13 sent - >> missing
-sed -n 's/^h.*\(" link to "\)/\1/p' missing | grep -F -f - all > links || [ $? = 1 ]
-sed -E '/^l/s/" -> ".*/"/; s/" link to "/\n/; s/^[^"]*"//; s/"$//; s/\\"/"/g' missing links | sort -u > names
+for round in 1 2; do grep -oE '"([^"\\]|\\.)*"' missing | grep -F -f - all | grep ^h > links || [ $? = 1 ]; cat links >> missing; done
+sed -E '/^l/s/" -> ".*/"/; s/" link to "/\n/; s/^[^"]*"//; s/"$//; s/\\"/"/g' missing | sort -u > names
 tar -f - --index-file=/dev/null --directory="$volume" --no-recursion --files-from="$state/names"
 "#;
 
