@@ -128,6 +128,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail."
+      - alert: InstanceEjected
+        expr: >-
+          max by (service, instance_id) (conduct_instance_ejected) == 1
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: "The instance {{ $labels.instance_id }} of {{ $labels.service }} is ejected."
       - alert: TunnelBroken
         expr: >-
           conduct_tunnel_broken == 1

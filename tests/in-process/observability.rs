@@ -66,3 +66,51 @@ fn events_show_the_requests_of_users_but_not_internal_records() {
     });
     assert!(!events.contains("notifier-status"), "{events}");
 }
+
+#[test]
+fn the_documented_notifier_recipes_send_what_each_service_expects() {
+    let cluster = Cluster::start(1);
+    let receiver = Receiver::start();
+    let url = receiver.url("/chat");
+    let set = |body: &str| {
+        let args = ["monitor", "notifier", "set", "team", &url, "--body", body];
+        conduct_tests::run(&mut cluster[0].conduct(&args))
+    };
+    set(r#"{"text": {{text}}}"#).failed(2, "put placeholders inside quotes");
+    set("{{message}}").failed(2, "placeholders must be");
+
+    let page = std::fs::read_to_string(conduct_tests::root().join("docs/operations/monitoring.md"));
+    let page = page.unwrap();
+    let recipes = [
+        ("Discord", "/content"),
+        ("Google Chat", "/text"),
+        ("Microsoft Teams", "/attachments/0/content/body/0/text"),
+        ("Telegram", "/text"),
+        ("ntfy", ""),
+    ];
+    for (service, pointer) in recipes {
+        let row = page.lines().find(|line| line.starts_with(&format!("| {service} |"))).unwrap();
+        set(row.rsplit('`').nth(1).unwrap()).ok();
+        let request = receiver.accepted().pop().unwrap();
+        let greeting = "This cluster will now send its notifications here.";
+        if pointer.is_empty() {
+            assert!(request.header("content-type").starts_with("text/plain"));
+            assert_eq!(request.body, greeting.as_bytes());
+        } else {
+            assert_eq!(request.json().pointer(pointer).unwrap(), greeting, "{service}");
+        }
+    }
+}
+
+#[test]
+fn a_heartbeat_repeats_and_carries_no_other_notification() {
+    let cluster = Cluster::start(1);
+    let receiver = Receiver::start();
+    let url = receiver.url("/ping");
+    conduct(&cluster[0], &format!("monitor notifier set outside {url} --heartbeat")).ok();
+    let requests = eventually("a second heartbeat arrives", || {
+        let requests = receiver.accepted();
+        holds(requests.len() > 1, requests.len()).map(|()| requests)
+    });
+    assert!(requests.iter().all(|request| request.json()["event"] == "heartbeat"));
+}

@@ -38,6 +38,7 @@ const CASES: &[Case] = cases![
     the_drbd_model_matches_the_kernel,
     volumes_grow_and_snapshots_do_not_stall_them,
     replicated_databases_lose_no_write,
+    a_rollback_with_data_undoes_a_failed_migration,
 ];
 
 const CLUSTER_CASE: &str = "three_servers_follow_the_readme_and_survive_a_power_failure";
@@ -398,4 +399,9 @@ fn replicated_databases_lose_no_write(server: &Server) {
     let count = env_number("CONDUCT_FAULTS", 100);
     let steps = format!("set_up regressions throughput random_faults {first} {count} tear_down");
     server.run_steps("replication.py", &steps);
+}
+
+fn a_rollback_with_data_undoes_a_failed_migration(server: &Server) {
+    let size_mib = env_number("CONDUCT_DATABASE_MIB", 16);
+    server.run_steps("replication.py", &format!("set_up data_rollback {size_mib} tear_down"));
 }

@@ -1,7 +1,7 @@
 """Three nodes on one server, with PostgreSQL and Redis on replicated volumes.
 
 `replication.py STEP [NUMBER...] [STEP...]`, with the steps set_up, regressions (or one of them), throughput,
-failover_time VOLUMES, random_faults FIRST COUNT, inspect and tear_down. After a failure, recover reboots all nodes.
+failover_time VOLUMES, data_rollback MIB, random_faults FIRST COUNT, inspect and tear_down. After a failure, recover reboots all nodes.
 
 Each node has an address, a kernel WireGuard tunnel and a disk that can lose power. Faults are injected
 while clients write through all three nodes. A write appends a unique value to a list and returns its
@@ -1046,8 +1046,7 @@ def regressions():
         lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
         drain all_off 0 all_off 1 all_off 2 lost_after_all_off 0 lost_after_all_off 1 second_fault
         primary_disk_fails primary_disk_hangs disk_fails_after_resync disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
-        verification_yields inspect random_data fast_writer space_returns restore_grows_first late_replica failover_during_resize resync_queue
-        data_rollback 10""")
+        verification_yields inspect random_data fast_writer space_returns restore_grows_first late_replica failover_during_resize resync_queue""")
 
 
 @under_writes
@@ -1242,7 +1241,7 @@ volumes: {data: , uploads: }
 def data_rollback(size_mib):
     """With default settings, a migration drops a column and fails. The user then rolls back with data."""
     run = lambda args, check=True: conduct(f"-p shop {args}", check=check)
-    query = lambda text: run(f"exec db -- psql -U postgres -Atc '{text}'")
+    query = lambda text: run(f"exec db -- psql -h 127.0.0.1 -U postgres -Atc '{text}'")
 
     def release(version, statement, status=0):
         (HOME / "shop.yaml").write_text(MIGRATING.replace("VERSION", str(version)).replace("STATEMENT", statement).replace("STATUS", str(status)))
@@ -1271,7 +1270,7 @@ def data_rollback(size_mib):
     print(run("rollback --with-data --yes --wait-timeout 1800 2>&1"))
     assert query("SELECT count(*), md5(string_agg(email, null ORDER BY id)) FROM users") == rows
     assert run("exec web -- sh -c 'echo $CODE $(ls /uploads)'") == "1 file"
-    run("exec db -- pg_amcheck -U postgres --install-missing --heapallindexed -t users postgres")
+    run("exec db -- pg_amcheck -h 127.0.0.1 -U postgres --install-missing --heapallindexed -t users postgres")
     until("the restored volumes have replicas", healthy_volumes, timeout=1800)
 
     run("rollback --with-data --before 3 --yes --wait-timeout 1800")

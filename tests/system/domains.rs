@@ -69,6 +69,56 @@ fn wait_for_problem(cluster: &Cluster, service: &str, text: &str) {
 }
 
 #[test]
+fn dns_records_follow_the_nodes_and_never_become_empty() {
+    if !TestCa::available() {
+        return;
+    }
+    let Some(_outside) = ExternalHost::start() else { return };
+    let ca = TestCa::start(Ipv4Addr::LOCALHOST, YEAR_SECONDS);
+    let mut cluster = Cluster::with(3, &SETTINGS);
+    let records =
+        Vec::from_iter((0..3).map(|node| format!("{}=192.0.2.{node}", cluster[node].ip())));
+    let enable = format!("domain failover shop.example.com {}", records.join(" "));
+    let wait_for = |nodes: &str| {
+        eventually("the records have changed", || {
+            let script = "dig +short @127.0.0.1 shop.example.com | cut -d. -f4 | sort | xargs";
+            let found = run(Command::new("sh").args(["-c", script]));
+            assert!(!found.ok().trim().is_empty());
+            holds(found.ok().trim() == nodes, &found)
+        });
+    };
+
+    conduct(&cluster, &enable).failed(2, "--rfc2136 or --hook");
+    let key = ca.file("update.key");
+    conduct(&cluster, &format!("domain acme --rfc2136 127.0.0.1 --key-file {}", key.display()))
+        .ok();
+    conduct(&cluster, "domain failover shop.example.com 10.1.1.1").failed(2, "no node has");
+    conduct(&cluster, &enable.replace(".com", ".org")).failed(2, "has no zone");
+    conduct(&cluster, &enable).ok();
+    wait_for("0 1 2");
+
+    // One of them makes the updates.
+    for (node, others) in [(0, "1 2"), (1, "0 2"), (2, "0 1")] {
+        let killed_at = Instant::now();
+        cluster[node].kill_all();
+        wait_for(others);
+        println!("the record was removed after {:.1?}", killed_at.elapsed());
+        cluster.start_node(node);
+        wait_for("0 1 2");
+    }
+
+    for node in [1, 2] {
+        conduct(&cluster, &format!("node drain {} --force", cluster[node].ip())).ok();
+    }
+    wait_for("0");
+    // Without a quorum, the nodes that remain must not react to the loss of the last address.
+    cluster[0].kill_all();
+    cluster[1].kill_all();
+    eventually("the last node has no quorum", || holds(cluster[2].ready().is_err(), ()));
+    wait_for("0");
+}
+
+#[test]
 fn each_certificate_is_requested_once_and_served_by_all_nodes() {
     if !TestCa::available() || !have("lego", "lego") || !have("restic", "restic") {
         return;
@@ -336,7 +386,7 @@ fn check_ipv6_and_hook(machines: &Machines) {
 
     eventually("the hook has run, and all addresses respond", || {
         let moved = machines.run(number, "cat /run/moved");
-        holds(moved.stdout == format!("fd00::100 {holder}\n"), moved)?;
+        holds(moved.stdout == format!("present fd00::100 {holder}\n"), moved)?;
         let output = machines.on_laptop(
             "for ip in 10.0.0.1 10.0.0.3 10.0.0.100 [fd00::1] [fd00::100]; do
                 curl -q -fsSL --max-time 5 --cacert root.pem --connect-to ::$ip: shop.example.com

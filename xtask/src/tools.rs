@@ -52,6 +52,7 @@ const FULL_TOOLS: &[Tool] = &[
     Tool { binary: "pebble", package: "pebble", purpose: "ACME certificates" },
     Tool { binary: "named", package: "bind9", purpose: "ACME certificates" },
     Tool { binary: "lego", package: "lego", purpose: "DNS-01 challenges through a provider" },
+    Tool { binary: "jq", package: "jq", purpose: "the hooks for cloud providers" },
     Tool { binary: "dockerd", package: "docker.io", purpose: "components on a real Docker Engine" },
     Tool { binary: "prometheus", package: "prometheus", purpose: "metrics and alerts" },
     Tool { binary: "rsyslogd", package: "rsyslog-gnutls", purpose: "syslog over TLS" },

@@ -40,7 +40,7 @@ enum Action {
         #[arg(long, value_name = "NAME")]
         interface: Option<String>,
         /// Executable in /etc/conduct/hooks that reassigns the IP at your provider; a node that
-        /// acquires the IP runs it with the arguments ADDRESS NODE_IP
+        /// acquires the IP runs it with the arguments: present ADDRESS NODE_IP
         #[arg(long, value_name = "NAME")]
         hook: Option<String>,
     },

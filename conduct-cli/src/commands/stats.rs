@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use conduct_api::{Bundle, NodeUsage, Usage};
+use conduct_api::{Bundle, InstanceRequests, NodeUsage, Usage};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -18,7 +18,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Show CPU, memory and network usage of nodes and instances
 ///
-/// 100% corresponds to one CPU. RESTARTS is the total for all instances of a service.
+/// 100% corresponds to one CPU. RESTARTS is the total for all instances of a service. REQUESTS and
+/// ERRORS are totals from the ingresses, and LATENCY is the mean of the last second.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct stats --no-stream")]
 pub(crate) struct Args {
@@ -143,6 +144,9 @@ fn render_instances(
         ">MEMORY",
         ">LIMIT",
         ">NETWORK",
+        ">REQUESTS",
+        ">ERRORS",
+        ">LATENCY",
         ">RESTARTS",
     ]);
     let mut documents = Vec::new();
@@ -152,9 +156,18 @@ fn render_instances(
         let name = spec.display_name();
         let host = &instance.host;
         let names = [session.label(&name), session.instance_id(id), host.clone()];
-        table.row(names.into_iter().chain(load.cells()).chain([restarts.to_string()]));
+        let [earlier, total] = [before, now].map(|nodes| {
+            let counts = nodes.iter().filter_map(|node| node.requests.get(id).copied());
+            counts.fold(InstanceRequests::default(), InstanceRequests::plus)
+        });
+        let micros = total.latency_micros.saturating_sub(earlier.latency_micros);
+        let mean = micros.checked_div(total.requests.saturating_sub(earlier.requests));
+        let latency = mean.map_or("-".to_owned(), |micros| format!("{} ms", micros.div_ceil(1000)));
+        let counts =
+            [total.requests.to_string(), total.errors.to_string(), latency, restarts.to_string()];
+        table.row(names.into_iter().chain(load.cells()).chain(counts));
         documents.push(
-            json!({"id": id, "name": name, "host": host, "restarts": restarts, "usage": load}),
+            json!({"id": id, "name": name, "host": host, "restarts": restarts, "usage": load, "traffic": total}),
         );
     }
     (table.text(), documents)

@@ -1,12 +1,17 @@
 //! `conduct why`: explains why a service is missing instances or not receiving requests.
 
-use conduct_api::{Bundle, Diagnosis, ReleaseService, ServiceAction, ServiceProgress};
+use conduct_api::{
+    Bundle, Diagnosis, Problem, ReleaseService, ServiceAction, ServiceProgress, paths,
+};
 use serde_json::json;
 
 use crate::bundles::host_sort_key;
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, sanitize};
+use crate::{Exit, pluralize, sanitize, times};
+
+/// How many of a service's latest events are searched for OOM kills.
+const EVENTS_MAX: u32 = 100;
 
 /// Explain why a service is missing instances or not receiving requests
 #[derive(Debug, clap::Args)]
@@ -33,6 +38,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         format!("queued in release {number}: waiting for the services that deploy before it")
     }));
 
+    let problems = find_problems(&spec, &reason, session).await?;
     let id = session.id(&spec.bundle_id);
     let scale = spec.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
     let scale = pending.as_ref().map_or(scale, |(_, service)| spec.scale_for(service.replicas));
@@ -57,6 +63,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "conflicts": reason.conflicts,
         "domains": reason.domains,
         "stays": reason.stays,
+        "problems": problems,
         "restarts": restarts(&spec),
         "lastFailure": spec.last_failure.as_ref().map(|failure| &failure.reason),
     });
@@ -67,8 +74,45 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         None if session.named_project.is_some() => name,
         None => format!("{name} {id}"),
     };
-    session.show(&render_explanation(&subject, &spec, scale, &reason), &document)?;
+    let mut text = render_explanation(&subject, &spec, scale, &reason);
+    text.extend(problems.iter().map(|problem| sanitize(problem) + "\n"));
+    session.show(&text, &document)?;
     Ok(Exit::Done)
+}
+
+/// Describes what is wrong with instances that may well be ready.
+async fn find_problems(
+    spec: &Bundle,
+    reason: &Diagnosis,
+    session: &mut Session<'_>,
+) -> Result<Vec<String>, Error> {
+    let client = session.client()?;
+    let (problems, events) = tokio::join!(
+        client.list::<Problem>(paths::PROBLEMS),
+        client.bundle_events(&spec.bundle_id, EVENTS_MAX)
+    );
+    let symptoms =
+        problems?.into_iter().flat_map(|own| [own.cause].into_iter().chain(own.consequences));
+    let own =
+        symptoms.filter(|own| own.subject == spec.display_name() && own.name != "InstancesMissing");
+    let mut lines = Vec::from_iter(own.map(|symptom| symptom.message));
+
+    let events = match events {
+        Err(error) if error.status() == Some(403) => Vec::new(),
+        events => events?,
+    };
+    let kills =
+        Vec::from_iter(events.iter().filter(|event| event.event.ends_with(".childOutOfMemory")));
+    lines.extend(kills.last().map(|last| {
+        let count = pluralize(kills.len(), "child process was", "child processes were");
+        let age = times::age(&last.timestamp.to_string());
+        format!("{count} OOM-killed, most recently {age} ago on {}.", last.host)
+    }));
+    if !reason.unresolved.is_empty() {
+        let names = Vec::from_iter(reason.unresolved.iter().map(String::as_str));
+        lines.push(format!("It has failed to resolve: {}", names.join(", ")));
+    }
+    Ok(lines)
 }
 
 /// If a deployment is replacing this service or will, returns the new release's number and the

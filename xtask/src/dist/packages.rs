@@ -104,6 +104,13 @@ impl Packer<'_> {
             }
         }
 
+        if platform.binaries().any(|name| name == "conductd") {
+            let hooks = root().join("packaging/hooks");
+            for name in files::list_recursive(&hooks)? {
+                files::copy(&hooks.join(&name), &dir.join("share/conduct/hooks").join(&name))?;
+            }
+        }
+
         output(Command::new("chmod").args(["-R", "755"]).arg(dir.join("bin")))?;
         Ok(Tree { platform, dir, is_debug })
     }

@@ -2,10 +2,13 @@
 
 mod acme;
 
+use std::net::{AddrParseError, IpAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conduct_api::{CertificateSource, CustomCertificate, Domain, DomainCa, Done, paths};
+use conduct_api::{
+    AcmeSettings, CertificateSource, CustomCertificate, Domain, DomainCa, Done, paths,
+};
 use conduct_model::AccessRole;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -15,7 +18,7 @@ use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::retry::retry;
 use crate::session::Session;
-use crate::{Exit, Table, sanitize, times};
+use crate::{Exit, Failure, Table, sanitize, times};
 
 /// How long to wait for certificates to be issued. Most take a few seconds; a DNS-01 challenge can
 /// take minutes and continues in the background.
@@ -67,6 +70,19 @@ enum Action {
     #[command(needs = AccessRole::View)]
     Ca,
     Acme(Box<acme::Args>),
+    /// Keep only the nodes that are serving in a domain's DNS records
+    ///
+    /// Uses the DNS server or the hook that you have set with conduct domain acme.
+    Failover {
+        /// Domain name
+        name: String,
+        /// A node's address, and its public address if that differs
+        #[arg(value_name = "NODE[=PUBLIC]", value_parser = parse_record, required_unless_present = "off")]
+        records: Vec<(IpAddr, IpAddr)>,
+        /// Stop changing the records
+        #[arg(long, conflicts_with = "records")]
+        off: bool,
+    },
     /// Share the TLS private keys of all domains with an agent, so that its ingress can serve those
     /// domains
     AllowAgent {
@@ -78,6 +94,12 @@ enum Action {
         /// Node address or ID
         node: String,
     },
+}
+
+/// Returns the public address, and that of the node.
+fn parse_record(text: &str) -> Result<(IpAddr, IpAddr), AddrParseError> {
+    let (node, public) = text.split_once('=').unwrap_or((text, text));
+    Ok((public.parse()?, node.parse()?))
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -107,6 +129,20 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&lines.collect::<String>(), &json!(root))?;
         }
         Action::Acme(args) => acme::run(args, session).await?,
+        Action::Failover { name, records, off } => {
+            let mut settings: AcmeSettings = client.get(paths::ACME).await?;
+            let name = &name.to_ascii_lowercase();
+            if !off {
+                settings.failover.insert(name.clone(), records.iter().copied().collect());
+            } else if settings.failover.remove(name).is_none() {
+                return Err(
+                    Failure::new(Exit::NotFound, format!("{name} has no DNS failover")).into()
+                );
+            }
+            session.request_checked(client.replace(paths::ACME, &settings)).await?;
+            let state = if *off { "no longer follow" } else { "follow" };
+            session.report_done(name, format_args!("The records of {name} {state} the nodes."))?;
+        }
         Action::AllowAgent { node } => {
             let _: Done = session.request(client.put(paths::DOMAIN_AGENT, node, &())).await?;
             session

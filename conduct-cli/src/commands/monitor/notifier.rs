@@ -37,6 +37,13 @@ enum Action {
         /// Recipient email address; repeatable
         #[arg(long, value_name = "ADDRESS", requires = "from")]
         to: Vec<String>,
+        /// JSON or text to send instead of the default body, with the placeholders {{text}},
+        /// {{event}}, {{time}} and {{id}}
+        #[arg(long, value_name = "TEMPLATE", conflicts_with = "to")]
+        body: Option<String>,
+        /// Send only a request every minute, so that an outside monitor notices a total outage
+        #[arg(long, conflicts_with = "to")]
+        heartbeat: bool,
     },
     /// List notifiers and their delivery status
     List,
@@ -50,10 +57,16 @@ enum Action {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     match &args.action {
-        Action::Set { name, url, from, to } => {
+        Action::Set { name, url, from, to, body, heartbeat } => {
             set(
                 name,
-                &NotifierRequest { url: read_url(url)?, from: from.clone(), to: to.clone() },
+                &NotifierRequest {
+                    url: read_url(url)?,
+                    from: from.clone(),
+                    to: to.clone(),
+                    body: body.clone(),
+                    heartbeat: *heartbeat,
+                },
                 session,
             )
             .await?;

@@ -463,6 +463,9 @@ pub struct SpecView {
     pub error: Option<String>,
     /// Whether the spec's instances repeatedly fail to start.
     pub is_crash_loop: bool,
+    /// The instances that an ingress avoids.
+    pub ejected: SortedMap<InstanceId, conduct_model::Ejection>,
+    pub has_failing_requests: bool,
     /// Number of instances that have exited and will not be replaced. Reset when the spec is
     /// scaled.
     pub completed: u32,
@@ -884,6 +887,10 @@ impl Node {
             }),
             loads: loads.collect(),
             installations: replicas.filter(|node| self.shared.is_live(node)).collect(),
+            ejected: (slots.clone())
+                .filter_map(|slot| Some((slot.assigned()?.instance, slot.assigned()?.ejection?)))
+                .collect(),
+            has_failing_requests: assigned.is_some_and(|assigned| assigned.has_failing_requests),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
             instances: SortedMap::new(),
             stranded: SortedMap::new(),

@@ -714,6 +714,8 @@ pub struct SpecAssignment {
     pub autoscaled: Option<AutoscaleDecision>,
     /// Whether an instance of a service has failed, and its restart policy rules out a replacement.
     pub has_given_up: bool,
+    /// Whether many of its requests have failed in the last seconds.
+    pub has_failing_requests: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -754,6 +756,8 @@ pub struct AssignedInstance {
     pub moving: bool,
     pub replica: Option<Replica>,
     pub volumes: VolumeFilter,
+    /// Why an ingress avoids the instance, if one does.
+    pub ejection: Option<conduct_model::Ejection>,
 }
 
 /// A Bloom filter of the volumes that an instance mounts. It stands in for the instance's
@@ -802,6 +806,8 @@ pub enum StopReason {
     TimeLimit,
     /// An operator canceled a scheduled job.
     Cancelled,
+    /// The instance has stayed ejected, and will be replaced with a fresh container.
+    Ejected,
 }
 
 /// A scale change made by the autoscaler.

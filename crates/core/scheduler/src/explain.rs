@@ -610,6 +610,7 @@ impl fmt::Display for StopReason {
             StopReason::Preempted => "it is not ready yet, and a working release is waiting for it",
             StopReason::Unhealthy => "its health check failed repeatedly",
             StopReason::CrashLoop => "its release is in a crash loop",
+            StopReason::Ejected => "the ingress has kept it ejected for a minute",
             StopReason::Overdue => "it did not become ready in time",
         })
     }

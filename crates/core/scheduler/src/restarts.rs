@@ -317,12 +317,18 @@ fn handle_termination(
         (Phase::Stopping(reason), _) => {
             if reason == StopReason::VolumeChanges {
                 slots.interrupted.entry(id.spec).or_insert(slots.now);
+            } else if reason == StopReason::Ejected {
+                count_restart(slots, id.spec, None);
             }
             slots.publish(id, &assigned, Decision::Stopped);
             slots.remove_slot(id);
             let mut idle = slots.assignment.idle_replicas.values_mut().flatten();
             if let Some(last) = idle.find(|last| Some(last.replica) == assigned.replica) {
                 last.stop_status = termination.cause.exit_status();
+                if reason == StopReason::Ejected {
+                    // No spec has this hash, so no instance continues the container.
+                    last.spec = 0;
+                }
             }
         }
         (_, Outcome::Completed) => {

@@ -8,8 +8,8 @@ use std::mem::take;
 use std::sync::Arc;
 
 use conduct_model::{
-    Digest, InstanceId, NodeKey, ProjectName, Replica, Restart, SortedMap, SortedSet, SpecId, Time,
-    TimeSpan, mix,
+    Digest, Ejection, InstanceId, NodeKey, ProjectName, Replica, Restart, SortedMap, SortedSet,
+    SpecId, Time, TimeSpan, mix,
 };
 
 use crate::assignment::{
@@ -439,8 +439,16 @@ impl Slots {
         let phase = Phase::Pending;
         let since = self.highest_since;
         let volumes = VolumeFilter::of(&self.desired[&id.spec].requirements);
-        let assigned =
-            AssignedInstance { node, instance, phase, since, moving: false, replica, volumes };
+        let assigned = AssignedInstance {
+            node,
+            instance,
+            phase,
+            since,
+            moving: false,
+            replica,
+            volumes,
+            ejection: None,
+        };
         let early_exits = self.assignment.slot(id).map_or(0, |slot| slot.early_exits);
         let slot = Slot { content: SlotContent::Assigned(assigned), early_exits };
         self.spec_mut(id.spec).slots.insert(id.number, slot);
@@ -494,6 +502,14 @@ impl Slots {
     pub(crate) fn reset(&mut self, id: SlotId) {
         self.memory.insert(id, SlotMemory::default());
         self.set_phase(id, Phase::Pending);
+    }
+
+    pub(crate) fn set_ejection(&mut self, id: SlotId, ejection: Option<Ejection>) {
+        if let Some(SlotContent::Assigned(assigned)) =
+            self.slot_mut(id).map(|slot| &mut slot.content)
+        {
+            assigned.ejection = ejection;
+        }
     }
 
     pub(crate) fn set_moving(&mut self, id: SlotId, moving: bool) {

@@ -26,6 +26,7 @@ use crate::instances::{
 use crate::memory::Charge;
 use crate::metrics::Meter;
 use crate::options;
+use crate::outliers::Choice;
 use crate::ports::ListenerKind;
 use crate::proxy::{
     AttemptError, CLIENT_TIMEOUT, EarlyExit, INVALID_RESPONSE, MALFORMED, Proxy, Rejection,
@@ -93,6 +94,7 @@ struct RequestRecord<'a> {
     started_at: Instant,
     route: Option<usize>,
     instance: Option<Arc<Instance>>,
+    choice: Choice,
     meter: Option<Arc<Meter>>,
     trace: Option<Box<RequestTrace<'a>>>,
     /// Response status code, or 0 until the response starts.
@@ -154,6 +156,7 @@ impl<'a> Exchange<'a> {
             started_at,
             route: None,
             instance: None,
+            choice: Choice::Balanced,
             meter: None,
             trace,
             status,
@@ -622,6 +625,8 @@ impl<'a> Exchange<'a> {
         let mut retries = RetryState::default();
         let mut stale_connections = 0;
         loop {
+            record.choice =
+                if sticky_instance.is_some() { Choice::Pinned } else { Choice::Balanced };
             let instance = sticky_instance
                 .take()
                 .or_else(|| instances.choose_for_attempt(bucket, &retries))
@@ -683,6 +688,9 @@ impl<'a> Exchange<'a> {
 
             if let Some(attempt) = attempt {
                 attempt.record_no_response(true);
+            }
+            if !instance.is_host_down() {
+                instance.record_request(record.choice, true, started_at.elapsed());
             }
             retries.add_failure(instance);
             if let Some(exit) = failure {
@@ -776,7 +784,9 @@ impl<'a> Exchange<'a> {
             }
 
             instance.record_success();
-            target.instances.responsiveness.record_response(started_at.elapsed());
+            let latency = started_at.elapsed();
+            instance.record_request(record.choice, response.status >= 500, latency);
+            target.instances.responsiveness.record_response(latency);
             if let Some(attempt) = attempt.as_mut() {
                 attempt.record_response(response.status >= 500);
             }

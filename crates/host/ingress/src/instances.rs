@@ -25,6 +25,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::certificates::client_config;
+use crate::outliers::{Choice, Peers, Score};
 use crate::settings::Limits;
 use crate::settings::Settings;
 use crate::stream::{Connection, Stream};
@@ -34,6 +35,9 @@ use crate::verification::{Backend, ConnectionAge, Verifier};
 /// How long the load balancer skips a failed instance if others are available. Doubles with each
 /// consecutive failure.
 const EJECTION_BACKOFF: Backoff = Backoff::secs(1, 32);
+/// The round-robin order shifts after this many rounds. Otherwise, a bad request that a client repeats
+/// at a fixed interval could always reach the same instance, and get it ejected.
+const ROUNDS_PER_SHIFT: usize = 4;
 /// Maximum number of queued requests that are sent concurrently to a newly started instance, to
 /// avoid overloading it.
 const RESUMED_REQUESTS_MAX: usize = 8;
@@ -178,21 +182,33 @@ impl Instances {
             // Let only this request test whether the instance has recovered.
             chosen.eject();
         }
+        chosen.score.begin_trial();
         (retries.count - extra_attempts < ATTEMPTS_MAX).then_some(chosen)
     }
 
     /// Selects the next instance in round-robin order. If possible, skips `failed` and instances
     /// that recently failed or were removed. Instances whose host is down are the last resort.
     fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
-        let next = self.next.fetch_add(1, Ordering::Relaxed);
         let count = self.instances.len();
-        let round_robin =
-            || (0..count).map(|step| &self.instances[next.wrapping_add(step) % count]);
+        let take_turn = || {
+            let next = self.next.fetch_add(1, Ordering::Relaxed);
+            next.wrapping_add(next / (count.max(1) * ROUNDS_PER_SHIFT))
+        };
         let is_other =
             |instance: &&Arc<Instance>| failed.is_none_or(|failed| !Arc::ptr_eq(failed, instance));
+        let is_fit = |instance: &&Arc<Instance>| is_other(instance) && !instance.is_ejected();
+        // A skipped instance uses up its turn, so that the others share its requests evenly.
+        if let Some(instance) =
+            (0..count).map(|_| &self.instances[take_turn() % count]).find(is_fit)
+        {
+            return Some(Arc::clone(instance));
+        }
 
+        let next = take_turn();
+        let round_robin =
+            || (0..count).map(|step| &self.instances[next.wrapping_add(step) % count]);
         let chosen = round_robin()
-            .find(|instance| is_other(instance) && !instance.is_ejected())
+            .find(is_fit)
             .or_else(|| {
                 round_robin().find(|instance| is_other(instance) && !instance.is_host_down())
             })
@@ -286,6 +302,8 @@ pub(crate) struct Instance {
     verifier: Mutex<Option<Arc<Verifier>>>,
     /// Whether `verifier` is set. Saves a lock on each request.
     has_verifier: AtomicBool,
+    pub(crate) score: Arc<Score>,
+    pub(crate) peers: Mutex<Peers>,
 }
 
 /// Tracks whether data has been sent to an instance since it last responded.
@@ -355,6 +373,8 @@ impl Instance {
             silent_since: Mutex::default(),
             verifier: Mutex::default(),
             has_verifier: AtomicBool::new(false),
+            score: Arc::default(),
+            peers: Mutex::default(),
         }
     }
 
@@ -384,12 +404,13 @@ impl Instance {
         Ok(())
     }
 
-    /// Returns whether load balancing should skip the instance because it is removed, unreachable
-    /// or in backoff.
+    /// Returns whether load balancing should skip the instance because it is removed, unreachable,
+    /// an outlier or in backoff.
     fn is_ejected(&self) -> bool {
         let until = self.ejected_until.load(Ordering::Relaxed);
         self.is_removed.load(Ordering::Relaxed)
             || self.is_unreachable.load(Ordering::Relaxed)
+            || self.score.is_avoided()
             || (until > 0 && u128::from(until) > self.created_at.elapsed().as_millis())
     }
 
@@ -415,6 +436,11 @@ impl Instance {
     pub(crate) fn record_timeout(&self) {
         self.failures.store(u8::MAX, Ordering::Relaxed);
         self.eject();
+    }
+
+    /// Records the outcome of a request that has reached the instance.
+    pub(crate) fn record_request(&self, choice: Choice, is_error: bool, latency: Duration) {
+        self.score.record(choice, is_error, latency, || Arc::clone(&lock(&self.peers)));
     }
 
     pub(crate) fn record_success(&self) {
@@ -592,6 +618,7 @@ impl Instance {
             self.is_unreachable.fetch_or(is_unreachable_error(error), Ordering::SeqCst);
             self.record_failure(started_at);
         })?;
+        self.score.record_connection(started_at.elapsed());
         self.verify(ConnectionAge::New).await?;
         Ok(stream)
     }

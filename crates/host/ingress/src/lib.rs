@@ -10,6 +10,7 @@
 //! - `head.rs` and `body.rs` handle the two parts of an HTTP message.
 //! - `forward_auth.rs` lets a service approve or deny requests.
 //! - `instances.rs` pools upstream connections.
+//! - `outliers.rs` ejects instances that are worse than their replicas.
 //! - `verification.rs` checks instances while a daemon is down.
 //! - `tcp.rs` proxies the ports of TCP rules.
 //! - `traffic.rs` counts HTTP and TCP requests for rollouts, using `tcp_monitor.rs` for TCP.
@@ -35,6 +36,7 @@ mod memory;
 mod metrics;
 mod offload;
 mod options;
+mod outliers;
 mod ports;
 mod proxy;
 mod routes;
@@ -68,6 +70,7 @@ use tokio_util::task::TaskTracker;
 pub use activity::{Activity, IDLE_INTERVAL_MAX};
 pub use instances::Dialer;
 pub use metrics::{LATENCY_BUCKETS_MICROS, MetricsDelta, RequestStats};
+pub use outliers::InstanceStats;
 pub use ports::{DesiredPorts, ListenerKind, Ports};
 pub use routes::{NodeRouting, Routing};
 pub use settings::{Limits, Settings};
@@ -213,7 +216,8 @@ impl Ingress {
     }
 
     pub fn take_metrics(&self) -> MetricsDelta {
-        self.server.proxy.metrics.take()
+        let instances = self.server.proxy.routes().take_instance_stats();
+        MetricsDelta { instances, ..self.server.proxy.metrics.take() }
     }
 
     pub fn tracer(&self) -> &Tracer {

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use conduct_io::tasks::lock;
-use conduct_model::SortedMap;
+use conduct_model::{InstanceId, SortedMap};
 use conduct_routing::RoutingTable;
 use serde::{Deserialize, Serialize};
 
+use crate::outliers::InstanceStats;
 use crate::threads;
 
 /// Upper bounds of the histogram buckets in [`RequestStats::latencies`].
@@ -65,6 +66,9 @@ pub struct MetricsDelta {
     /// Number of responses that the ingress generated without contacting an instance, keyed by
     /// status code.
     pub rejected: SortedMap<u16, u64>,
+    /// The instances that have had requests or are ejected, with one entry for each endpoint.
+    #[serde(default)]
+    pub instances: Vec<(InstanceId, InstanceStats)>,
 }
 
 #[derive(Debug, Default)]
@@ -126,7 +130,8 @@ impl Metrics {
             specs.extend((counts != RequestStats::default()).then(|| (id.clone(), counts)));
             is_used
         });
-        MetricsDelta { specs, rejected: std::mem::take(&mut *lock(&self.rejected)) }
+        let rejected = std::mem::take(&mut *lock(&self.rejected));
+        MetricsDelta { specs, rejected, instances: Vec::new() }
     }
 }
 

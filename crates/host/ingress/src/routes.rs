@@ -7,10 +7,10 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_io::tasks::spawn_once;
+use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::{
-    FieldName, ForwardAuth, ProjectName, RateLimit, RouteOptions, SortedMap, SortedSet, SpecName,
-    service_spec_name,
+    FieldName, ForwardAuth, InstanceId, ProjectName, RateLimit, RouteOptions, SortedMap, SortedSet,
+    SpecName, service_spec_name,
 };
 use conduct_routing::{EndpointId, Limiter, RequestPattern, RouteMatch, Router, RoutingTable};
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::activity::Activity;
 use crate::instances::{Dialer, Instance, Instances, Responsiveness};
 use crate::metrics::{Meter, Metrics};
+use crate::outliers::{InstanceStats, Peers, review};
 use crate::settings::Settings;
 use crate::verification::{Backend, ProcessId};
 
@@ -84,6 +85,7 @@ pub(crate) struct Routes {
     /// Tracks whether each service endpoint usually responds quickly. This history is kept when the
     /// endpoint's instances are replaced.
     responsiveness: SortedMap<EndpointId, Arc<Responsiveness>>,
+    instances: SortedMap<SocketAddr, Arc<Instance>>,
 }
 
 /// Rate limiter of a service. Its state survives routing updates as long as the limit is unchanged.
@@ -125,6 +127,7 @@ pub(crate) async fn apply_updates(
     let mut instances: SortedMap<SocketAddr, Arc<Instance>> = SortedMap::new();
     // Removed instances, each with its drain deadline.
     let mut draining: Vec<(Arc<Instance>, Instant)> = Vec::new();
+    let mut groups = Vec::new();
     let mut version = 0;
     routing.mark_changed();
     let mut maintenance = pin!(activity.tick(MAINTENANCE_INTERVAL));
@@ -146,7 +149,11 @@ pub(crate) async fn apply_updates(
                     let backend = new.backends.get(address).copied();
                     let unsupervised = backend.filter(|backend| new.is_stale || !backend.has_daemon);
                     instance.require_verification(unsupervised, status_port);
+                    if routes.borrow().instance_id(address) != backend.map(|own| own.process.instance) {
+                        instance.score.reset();
+                    }
                 }
+                groups = group_peers(&new.table, &instances);
                 let next = Routes::new(&new, &instances, &routes.borrow(), &metrics, &shutdown);
                 routes.send_replace(Arc::new(next));
                 let deadline = Instant::now() + limits.drain_time_max;
@@ -166,6 +173,7 @@ pub(crate) async fn apply_updates(
             () = tokio::time::sleep(DRAIN_POLL_INTERVAL), if !draining.is_empty() => {}
             _ = &mut maintenance => {
                 maintenance.set(activity.tick(MAINTENANCE_INTERVAL));
+                groups.iter().for_each(|peers| review(peers));
                 for instance in instances.values() {
                     instance.close_idle_connections(limits.unused_time_max);
                     instance.probe_if_silent(instance.host_address(&settings));
@@ -305,8 +313,45 @@ impl Routes {
             routing: Arc::clone(routing),
             closing: closing.collect(),
             responsiveness,
+            instances: instances.clone(),
         }
     }
+
+    fn instance_id(&self, address: &SocketAddr) -> Option<InstanceId> {
+        Some(self.routing.backends.get(address)?.process.instance)
+    }
+
+    pub(crate) fn take_instance_stats(&self) -> Vec<(InstanceId, InstanceStats)> {
+        let stats = self.instances.iter().filter_map(|(address, instance)| {
+            let stats = instance.score.take_stats();
+            (stats != InstanceStats::default()).then_some((self.instance_id(address)?, stats))
+        });
+        stats.collect()
+    }
+}
+
+/// Tells each instance which others it is compared with, and returns these groups.
+fn group_peers(
+    table: &RoutingTable,
+    instances: &SortedMap<SocketAddr, Arc<Instance>>,
+) -> Vec<Peers> {
+    let http = table.http.iter().map(|route| (&route.endpoint, &route.instances));
+    let tcp = table.tcp.values().map(|route| (&route.endpoint, &route.instances));
+    let mut groups: SortedMap<_, SortedSet<&SocketAddr>> = SortedMap::new();
+    for (endpoint, addresses) in http.chain(tcp) {
+        for address in addresses {
+            groups.entry((endpoint, table.services.get(address))).or_default().insert(address);
+        }
+    }
+
+    let share = |addresses: SortedSet<&SocketAddr>| {
+        let members = Vec::from_iter(addresses.into_iter().filter_map(|own| instances.get(own)));
+        let peers: Peers = members.iter().map(|member| Arc::clone(&member.score)).collect();
+        members.iter().for_each(|member| *lock(&member.peers) = Arc::clone(&peers));
+        review(&peers);
+        (peers.len() > 1).then_some(peers)
+    };
+    groups.into_values().filter_map(share).collect()
 }
 
 /// Headers that their receiver verifies, so clients may send them even if they are in `copy_headers`.

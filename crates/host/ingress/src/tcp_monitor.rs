@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::instances::{InFlightRequest, Instance, InstanceStream, Responsiveness};
+use crate::outliers::Choice;
 use crate::routes::Routes;
 use crate::traffic::{Attempt, TrafficCounter};
 
@@ -107,17 +108,20 @@ impl MonitoredStream {
 
     fn record_response(&mut self, bytes: &[u8]) {
         let is_http = bytes.starts_with(b"HTTP/1.");
-        match self.state {
-            State::AwaitingResponse => self.state = if is_http { State::Http } else { State::Done },
-            State::Http if is_http && self.requested_at.is_some() => {}
+        let choice = match self.state {
+            State::AwaitingResponse => Choice::Balanced,
+            State::Http if is_http && self.requested_at.is_some() => Choice::Pinned,
             _ => return,
-        }
+        };
+        self.state = if is_http { State::Http } else { State::Done };
 
+        let is_error = is_http && bytes.get("HTTP/1.1 ".len()) == Some(&b'5');
         if let Some(mut attempt) = self.take_attempt() {
-            attempt.record_response(is_http && bytes.get("HTTP/1.1 ".len()) == Some(&b'5'));
+            attempt.record_response(is_error);
         }
-        if let Some(requested_at) = self.requested_at.take() {
-            self.target.responsiveness.record_response(requested_at.elapsed());
+        if let Some(latency) = self.requested_at.take().map(|at| at.elapsed()) {
+            self.target.responsiveness.record_response(latency);
+            self.target.instance.record_request(choice, is_error, latency);
         }
     }
 

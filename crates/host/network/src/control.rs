@@ -262,6 +262,11 @@ impl Network {
         Ok(tunnel_problem.map_or(Ok(links), Err))
     }
 
+    /// Returns the names that a spec has recently failed to resolve on this node.
+    pub async fn failed_lookups(&self, spec: conduct_model::SpecId) -> io::Result<Vec<String>> {
+        Ok(self.files.request(&Request::FailedLookups(spec)).await?.0)
+    }
+
     /// Returns the ports that the router failed to bind, each with its error message.
     pub async fn closed_ports(&self) -> io::Result<Vec<(Transport, SocketAddr, String)>> {
         Ok(self.status().await?.closed_ports)

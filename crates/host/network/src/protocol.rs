@@ -44,6 +44,8 @@ pub(crate) enum Request {
     /// Asks which instance opened a connection that the relay has proxied. The fields are the
     /// connection's source and destination addresses.
     Client(SocketAddr, SocketAddr),
+    /// Asks for the names that a spec has recently failed to resolve.
+    FailedLookups(conduct_model::SpecId),
     Status,
     /// A request that never gets a response. The connection stays open until the daemon or the
     /// router exits, which is how the other side detects the exit.

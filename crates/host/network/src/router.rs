@@ -454,6 +454,9 @@ impl Router {
                 };
                 channel.send(&to_response(Ok(instance)), None).await
             }
+            Request::FailedLookups(spec) => {
+                channel.send(&to_response(Ok(self.relay.failed_lookups(spec).await)), None).await
+            }
             Request::ResetConnections(instance) => {
                 let result = self.in_instance(instance, || reset_connections(|_| true));
                 channel.send(&to_response(result), None).await

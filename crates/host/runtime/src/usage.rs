@@ -86,6 +86,7 @@ impl UsageReader {
             disk_bytes: disk.blocks().saturating_mul(disk.fragment_size()),
             disk_free_bytes: disk.blocks_available().saturating_mul(disk.fragment_size()),
             host: String::new(),
+            requests: Default::default(),
             instances: instances.collect(),
             volumes,
             machine: machine_usage(),

@@ -382,6 +382,8 @@ mod tests {
                 restarts: 0,
                 error: None,
                 is_crash_loop: false,
+                ejected: SortedMap::new(),
+                has_failing_requests: false,
                 completed: 0,
                 last_failure: None,
             };

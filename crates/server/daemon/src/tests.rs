@@ -56,6 +56,7 @@ use conduct_storage::volumes::routes::ReceiveVolume;
 use conduct_storage::volumes::tar::{ExportVolume, ImportVolume};
 use conduct_traffic::domains::acme::{PendingOrder, StoredAccount};
 use conduct_traffic::domains::ca::InternalCa;
+use conduct_traffic::domains::failover::IsServing;
 use conduct_traffic::domains::issuance::{IssuanceProblem, PreviewCertificates};
 use conduct_traffic::domains::store::{Certificate, CertificatesRequest, DomainAgent, Thumbprint};
 use conduct_traffic::floating_ips::FloatingIpStatusRequest;
@@ -132,7 +133,7 @@ fn add_requests(golden: &mut Golden) {
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
         ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine AnnounceSource
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
-        RecordSnapshots ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
+        RecordSnapshots IsServing ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
     }
     golden.add_json::<JoinRequest>("request to join");
     golden.add_json::<Result<JoinResponse, String>>("response to join");

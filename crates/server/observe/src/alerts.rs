@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log_targets::progress::Progress;
 use crate::metrics::{LocalVolume, Metrics, failing_disks, local_volumes, missing_instances};
-use crate::problems::find_problems;
+use crate::problems::{ejections, find_problems};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 const MINUTE: u64 = 60_000;
@@ -266,6 +266,7 @@ struct Readings {
     tunnel_problem: Option<String>,
     loss_risks: Vec<(String, Risk)>,
     services: SortedMap<String, Service>,
+    ejections: SortedMap<String, String>,
     volumes: Vec<LocalVolume>,
     failing_log_targets: Vec<String>,
     certificate_expires_at: WallTime,
@@ -283,6 +284,7 @@ impl Readings {
             down_members: down.map(|(key, _)| host_of(view, *key)).collect(),
             certificate_expires_at: app.extension::<Keyring>().identity().validity().expires_at(),
             failing_disks: failing_disks(view).collect(),
+            ejections: ejections(view),
             backups: if view.is_first_voter() {
                 backup_problems(view)
             } else {
@@ -394,6 +396,7 @@ const RULES: &[Rule] = &[
     Rule::new("SinglePointOfFailure", Scope::Cluster, 600, critical_nodes),
     Rule::new("InstancesMissing", Scope::Cluster, 300, incomplete_services),
     Rule::new("CrashLoop", Scope::Cluster, 0, crashing_services),
+    Rule::new("InstanceEjected", Scope::Cluster, 15, ejected_instances),
     Rule::new("VolumeFull", Scope::Node, 1_800, filling_volumes),
     Rule::new("VolumeFull", Scope::Node, 30, volumes_that_cannot_grow),
     Rule::new("VolumeFull", Scope::Node, 0, full_volumes),
@@ -511,6 +514,11 @@ fn crashing_services(facts: &Facts<'_>) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn ejected_instances(facts: &Facts<'_>) -> Vec<Finding> {
+    let services = facts.readings.ejections.iter();
+    services.map(|(service, message)| Finding::new(service, message.clone())).collect()
 }
 
 fn filling_volumes(facts: &Facts<'_>) -> Vec<Finding> {

@@ -29,6 +29,7 @@ use conduct_storage::snapshots::status::{current_status, interval};
 use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::volumes::replicas::{describe_replica, growth_problem};
 use conduct_traffic::domains::routes::domain_alerts;
+use conduct_traffic::ingress::metrics::RequestMetrics;
 use conduct_traffic::services::network::broken_tunnels;
 use conduct_workloads::bundles::describe::{replicas, state_name};
 use conduct_workloads::bundles::uploads::running_uploads;
@@ -418,6 +419,11 @@ impl Metrics {
         add_cluster(&mut page, view);
         add_domains(&mut page, app, view);
         add_instances(&mut page, view, &usage, &self.disk_use.borrow());
+        add_instance_requests(
+            &mut page,
+            view,
+            &app.extension::<RequestMetrics>().instance_requests(),
+        );
         add_volumes(&mut page, &local_volumes(app, view, &usage));
 
         let panics = conduct_io::tasks::panics().into_iter();
@@ -560,6 +566,39 @@ fn add_domains(page: &mut Page, app: &App, view: &View) {
         "1 for each domain whose certificate is overdue for renewal.",
         domains("DomainCertificateExpiring"),
     );
+}
+
+/// Writes the metrics of the instances to which this node's ingress has sent requests.
+fn add_instance_requests(
+    page: &mut Page,
+    view: &View,
+    totals: &SortedMap<String, conduct_api::InstanceRequests>,
+) {
+    let mut instances = Vec::new();
+    for (id, spec) in &view.specs {
+        for instance in spec.instances.keys() {
+            if let Some(counts) = totals.get(&instance.to_string()) {
+                let labels =
+                    format!("{},instance_id=\"{}\"", spec_labels(id, spec), instance.short());
+                let is_ejected = u8::from(spec.ejected.contains_key(instance));
+                let seconds = counts.latency_micros as f64 / 1e6;
+                instances.push((
+                    labels,
+                    [counts.requests as f64, counts.errors as f64, seconds, is_ejected.into()],
+                ));
+            }
+        }
+    }
+
+    let metrics = [
+        ("conduct_instance_requests_total", "Requests from this node's ingress."),
+        ("conduct_instance_errors_total", "Requests that got a 5xx status or no response."),
+        ("conduct_instance_latency_seconds_total", "Time until the responses began."),
+        ("conduct_instance_ejected", "Whether an ingress avoids the instance."),
+    ];
+    for (index, (name, help)) in metrics.into_iter().enumerate() {
+        page.add(name, help, instances.iter().map(|(labels, values)| (labels, values[index])));
+    }
 }
 
 /// Writes the metrics of the instances on this node.

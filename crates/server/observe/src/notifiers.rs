@@ -24,6 +24,7 @@ use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_base::secrets_key::SecretsKey;
 use conduct_client::WebClient;
+use conduct_model::errors::shorten;
 use conduct_model::{Digest, SortedSet, TimeSpan, WallTime, object_kinds};
 use conduct_node::{Command, Object, Release, RunState, Status, View};
 use conduct_workloads::automation::schedules;
@@ -49,6 +50,10 @@ const NO_QUORUM_DELAY: Duration = Duration::from_secs(30);
 const CONSEQUENCES_MAX: usize = 20;
 
 const NOTIFIERS_MAX: usize = 16;
+const HEARTBEAT_MILLIS: u64 = 60_000;
+const TEMPLATE_BYTES_MAX: usize = 4096;
+/// Discord, the strictest of the common chat services, rejects messages over 2,000 characters.
+const TEMPLATE_TEXT_BYTES_MAX: usize = 1_800;
 
 /// Age after which an undelivered notification is discarded.
 const NOTIFICATION_AGE_MAX: TimeSpan = TimeSpan::secs(24 * 60 * 60);
@@ -73,6 +78,7 @@ pub fn routes() -> Vec<Route> {
 pub struct Notifier {
     target: String,
     since: WallTime,
+    is_heartbeat: bool,
 }
 
 /// The encrypted part of a notifier's settings. This includes the URL, because chat webhook URLs
@@ -85,6 +91,7 @@ pub struct NotifierSecret {
     pub from: Option<String>,
     /// Email recipients. Empty for a webhook.
     pub to: Vec<String>,
+    pub(crate) body: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -120,6 +127,16 @@ impl Notifier {
                 data,
             });
         };
+
+        // Recording each delivery needs a quorum, so the heartbeats stop without one.
+        if self.is_heartbeat {
+            let number =
+                wall().as_millis().saturating_sub(self.since.as_millis()) / HEARTBEAT_MILLIS;
+            let text = "The cluster is running.".to_owned();
+            let time = WallTime::from_millis(self.since.as_millis() + number * HEARTBEAT_MILLIS);
+            add(&time.as_millis().to_string(), "heartbeat", Timestamp(time), text, Value::Null);
+            return all;
+        }
 
         let greeting = "This cluster will now send its notifications here.".to_owned();
         add(
@@ -288,7 +305,7 @@ async fn set_notifier(
     app: App,
     client: Client,
     Path(name): Path<String>,
-    Json(NotifierRequest { url, from, to }): Json<NotifierRequest>,
+    Json(NotifierRequest { url, from, to, body, heartbeat }): Json<NotifierRequest>,
 ) -> Result<Json<Webhook>, ApiError> {
     check_name(&name)?;
     let target = origin(&url, &["https", "http", "smtps", "smtp"]).ok_or_else(|| {
@@ -303,6 +320,11 @@ async fn set_notifier(
             "--from and --to are required for email and not allowed for a webhook",
         ));
     }
+
+    if is_mail && (body.is_some() || heartbeat) {
+        return Err(ApiError::malformed("--body and --heartbeat need a webhook"));
+    }
+    body.as_deref().map(check_template).transpose().map_err(ApiError::malformed)?;
 
     let view = current_view(&app).await?;
     if view.objects.version::<Notifier>(&name).is_none()
@@ -320,12 +342,12 @@ async fn set_notifier(
         &app,
         &client,
         &name,
-        &NotifierSecret { url, signing: signing.clone(), from, to },
+        &NotifierSecret { url, signing: signing.clone(), from, to, body },
     )
     .await?;
 
     app.send(Command::delete::<NotifierStatus>(&name)).await?;
-    let notifier = Notifier { target: target.clone(), since: wall() };
+    let notifier = Notifier { target: target.clone(), since: wall(), is_heartbeat: heartbeat };
     app.change(
         client,
         "set the notifier",
@@ -397,6 +419,7 @@ async fn report_lost_quorum(node: NodeHandle, key: SecretsKey) -> Option<()> {
             let secrets = view
                 .objects
                 .iter::<Notifier>()
+                .filter(|(_, notifier)| !notifier.is_heartbeat)
                 .filter_map(|(name, _)| Notifier::secret(&view, &key, name));
             let secrets: Vec<_> = secrets.collect();
             join_all(
@@ -437,10 +460,13 @@ async fn deliver_all(node: NodeHandle, key: SecretsKey, name: String, notifier: 
             all.iter().find(|notification| !status.delivered.contains(&notification.id))
         else {
             sleep(RECONCILE_INTERVAL).await;
-            match views.changed().await {
-                Ok(()) => continue,
-                Err(_) => return,
+            let age = wall().as_millis().saturating_sub(notifier.since.as_millis());
+            let next_heartbeat = Duration::from_millis(HEARTBEAT_MILLIS - age % HEARTBEAT_MILLIS);
+            tokio::select! {
+                changed = views.changed() => if changed.is_err() { return },
+                () = sleep(next_heartbeat), if notifier.is_heartbeat => {}
             }
+            continue;
         };
 
         let secret = Notifier::secret(&view, &key, &name)
@@ -485,19 +511,72 @@ async fn deliver(
             .with_context(|| format!("the mail server did not respond within {MAIL_TIMEOUT:?}"))?;
     }
 
-    // Escape Slack's control characters, or a message could mention a whole channel.
-    let text = notification.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let body = serde_json::to_vec(&Notification { text, ..notification.clone() })?;
+    let (content_type, body) = if let Some(template) = &secret.body {
+        let content_type =
+            if is_json(template) { "application/json" } else { "text/plain; charset=utf-8" };
+        (
+            content_type,
+            fill_template(template, notification).map_err(anyhow::Error::msg)?.into_bytes(),
+        )
+    } else {
+        // Escape Slack's control characters, or a message could mention a whole channel.
+        let text =
+            notification.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        ("application/json", serde_json::to_vec(&Notification { text, ..notification.clone() })?)
+    };
     let time = (wall().as_millis() / 1_000).to_string();
     let signed = signature(&secret.signing, &time, &body);
     let headers = [
-        ("content-type", "application/json"),
+        ("content-type", content_type),
         (DELIVERY_HEADER, &notification.id),
         (TIMESTAMP_HEADER, &time),
         (SIGNATURE_HEADER, &signed),
     ];
 
     Ok(web.post(&secret.url, &headers, body, WEBHOOK_TIMEOUT).await.map(drop)?)
+}
+
+fn is_json(template: &str) -> bool {
+    template.trim_start().strip_prefix('{').is_some_and(|rest| !rest.starts_with('{'))
+}
+
+fn fill_template(template: &str, notification: &Notification) -> Result<String, String> {
+    let mut parts = template.split("{{");
+    let mut body = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (name, rest) = part.split_once("}}").unwrap_or((part, ""));
+        let value = match name.trim() {
+            "text" => shorten(&notification.text, TEMPLATE_TEXT_BYTES_MAX),
+            "event" => notification.event.clone(),
+            "time" => notification.time.to_string(),
+            "id" => notification.id.clone(),
+            _ => {
+                return Err(
+                    "the body's placeholders must be {{text}}, {{event}}, {{time}} or {{id}}"
+                        .to_owned(),
+                );
+            }
+        };
+        let quoted = json!(value).to_string();
+        body += if is_json(template) { &quoted[1..quoted.len() - 1] } else { &value };
+        body += rest;
+    }
+    Ok(body)
+}
+
+fn check_template(template: &str) -> Result<(), String> {
+    if template.len() > TEMPLATE_BYTES_MAX {
+        return Err(format!("the body must have at most {TEMPLATE_BYTES_MAX} bytes"));
+    }
+    let (id, event, text, data) = Default::default();
+    let body =
+        fill_template(template, &Notification { id, event, time: Timestamp(wall()), text, data })?;
+    match serde_json::from_str::<Value>(&body) {
+        Err(error) if is_json(template) => {
+            Err(format!("the body is not valid JSON ({error}); put placeholders inside quotes"))
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn send_mail(

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use conduct_access::claims::required_domains;
-use conduct_api::{Alert, Problem, Symptom};
+use conduct_api::{Alert, Problem, Symptom, Timestamp};
 use conduct_base::app::host_of;
 use conduct_base::client::Client;
 use conduct_base::members::status_name;
 use conduct_base::previews::Preview;
+use conduct_model::{Ejection, Resources, previews};
 use conduct_model::{
     NodeKey, SortedMap, SortedSet, SpecId, VolumeId, WallTime, display_name, split_display_name,
 };
-use conduct_model::{Resources, previews};
 use conduct_node::{Amounts, Cause, InstanceState, SingleCopy, SpecView, Status, View, VolumeView};
 use conduct_storage::volumes::replicas::{describe_replica, explain_single_copy};
 use conduct_storage::volumes::routes::{VolumeStatus, is_orphan};
@@ -40,6 +40,22 @@ pub(crate) fn find_problems(
     findings.extend(volume_findings(view));
     findings.extend(service_findings(view));
 
+    // The view knows of these before their alerts fire.
+    let failing = view.specs.values().filter(|spec| spec.has_failing_requests).map(|spec| {
+        let name = spec.display_name();
+        ("HighErrorRate", format!("Requests to {name} are failing."), name)
+    });
+    let ejected = ejections(view).into_iter().map(|(name, text)| ("InstanceEjected", text, name));
+    for (name, message, subject) in ejected.chain(failing) {
+        let alert = Alert { name: name.to_owned(), subject, message, since: Timestamp(now) };
+        if !alerts
+            .iter()
+            .any(|other| (&other.name, &other.subject) == (&alert.name, &alert.subject))
+        {
+            findings.push(alert_finding(view, &alert, alerts, now));
+        }
+    }
+
     let is_new = |alert: &&Alert| {
         !["NoQuorum", "NodeDown", "DiskFailing"].contains(&alert.name.as_str())
             && !findings.iter().any(|finding| finding.symptom.matches(alert))
@@ -58,6 +74,27 @@ pub(crate) fn find_problems(
         });
     }
     group(&findings)
+}
+
+/// Describes the ejected instances of each service that has any.
+pub(crate) fn ejections(view: &View) -> SortedMap<String, String> {
+    let mut services: SortedMap<String, Vec<String>> = SortedMap::new();
+    for spec in view.specs.values() {
+        for (id, ejection) in &spec.ejected {
+            let Some(instance) = spec.instances.get(id) else { continue };
+            let fault = match ejection {
+                Ejection::Errors => "fails far more requests",
+                Ejection::Latency => "responds far more slowly",
+            };
+            let name = spec.display_name();
+            let host = host_of(view, instance.node);
+            services.entry(name.clone()).or_default().push(format!(
+                "The instance {} of {name} on {host} is ejected: it {fault} than the others.",
+                id.short()
+            ));
+        }
+    }
+    services.into_iter().map(|(name, lines)| (name, lines.join(" "))).collect()
 }
 
 /// Something whose outage can cause other symptoms.
@@ -365,7 +402,7 @@ fn alert_finding(view: &View, alert: &Alert, alerts: &[Alert], now: WallTime) ->
     let mut projects: SortedSet<String> = prefix(subject).into_iter().collect();
 
     match name.as_str() {
-        "InstancesMissing" | "CrashLoop" | "HighErrorRate" => {
+        "InstancesMissing" | "CrashLoop" | "HighErrorRate" | "InstanceEjected" => {
             finding.suspects.push(Resource::Service(subject.clone()));
             let running = || view.specs.values().filter(|spec| spec.scale() > 0);
             for spec in running().filter(|spec| spec.display_name() == *subject) {

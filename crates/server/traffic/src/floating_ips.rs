@@ -293,6 +293,7 @@ async fn activate_ip(app: App, ip: IpAddr, floating: FloatingIp, hook: Option<St
 async fn run_hook(app: &App, hook: &str, ip: IpAddr) -> anyhow::Result<()> {
     let mut command = hooks::command(&app.settings, hook)?;
     command
+        .arg("present")
         .args([ip, app.settings.ip].map(|address| address.to_string()))
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())

@@ -320,6 +320,10 @@ pub struct Diagnosis {
     /// last output is only shown to clients with the `logs` role.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing_checks: Vec<String>,
+    /// Names that the service has failed to resolve in the last 10 minutes. Needs the `logs` role.
+    #[serde(skip_serializing_if = "conduct_model::SortedSet::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub unresolved: conduct_model::SortedSet<String>,
     /// Whether the spec has a health check beyond waiting for an open port. Omitted if no
     /// instance is running.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,6 @@
 //! API types for domains, TLS certificates and floating IPs.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
@@ -81,6 +81,10 @@ pub struct AcmeSettings {
     pub dns: Option<DnsProvider>,
     /// Time to wait for a new DNS record to propagate to all of the zone's name servers.
     pub dns_wait_ms: Option<u64>,
+    /// The domains whose address records follow the nodes, through the provider `dns`. Each maps its
+    /// public addresses to the addresses of their nodes.
+    #[schema(value_type = Object)]
+    pub failover: SortedMap<String, SortedMap<IpAddr, IpAddr>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

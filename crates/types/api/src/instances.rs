@@ -15,6 +15,9 @@ pub struct InstanceChecks {
     pub failing: Vec<FailingCheck>,
     /// `completed`, `failed` or `restarting` for each sidecar component that is not running.
     pub exited_sidecars: conduct_model::SortedMap<String, String>,
+    /// Names that its service has recently failed to resolve on this node.
+    #[serde(default)]
+    pub unresolved: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -47,6 +50,30 @@ pub struct NodeUsage {
     pub disk_free_bytes: u64,
     pub instances: Vec<InstanceUsage>,
     pub volumes: Vec<VolumeUsage>,
+    /// The requests that this node's ingress has sent to the instances of all nodes, by instance ID.
+    #[schema(value_type = BTreeMap<String, InstanceRequests>)]
+    pub requests: conduct_model::SortedMap<String, InstanceRequests>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct InstanceRequests {
+    pub requests: u64,
+    /// Number of requests that got a 5xx status or no response.
+    pub errors: u64,
+    /// Total time until the responses began.
+    pub latency_micros: u64,
+}
+
+impl InstanceRequests {
+    #[must_use]
+    pub const fn plus(self, other: InstanceRequests) -> InstanceRequests {
+        InstanceRequests {
+            requests: self.requests.saturating_add(other.requests),
+            errors: self.errors.saturating_add(other.errors),
+            latency_micros: self.latency_micros.saturating_add(other.latency_micros),
+        }
+    }
 }
 
 /// Disk usage of one copy of a volume. The value lags by a few seconds, or longer for volumes with

@@ -62,9 +62,9 @@ pub use images::{
     UnpackStatus,
 };
 pub use instances::{
-    ExecOptions, FailingCheck, InstanceChecks, InstanceUsage, NodeUsage, SESSION_PROTOCOL,
-    SessionAction, SessionFrame, SessionFrameError, SessionQuery, SessionRequest, TerminalSize,
-    Usage, VolumeUsage,
+    ExecOptions, FailingCheck, InstanceChecks, InstanceRequests, InstanceUsage, NodeUsage,
+    SESSION_PROTOCOL, SessionAction, SessionFrame, SessionFrameError, SessionQuery, SessionRequest,
+    TerminalSize, Usage, VolumeUsage,
 };
 pub use keys::{
     CA_FINGERPRINTS_HEADER, JoinNodeType, JoinToken, JoinTokenError, JoinTokenInfo,

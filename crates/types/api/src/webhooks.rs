@@ -76,6 +76,11 @@ pub struct NotifierRequest {
     pub from: Option<String>,
     /// Recipient addresses for email notifications.
     pub to: Vec<String>,
+    /// Template of a webhook's body, with the placeholders `{{text}}`, `{{event}}`, `{{time}}` and
+    /// `{{id}}`. It is JSON if it begins with `{"`, and plain text otherwise.
+    pub body: Option<String>,
+    /// Whether to send only a heartbeat, every minute while the cluster has quorum.
+    pub heartbeat: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

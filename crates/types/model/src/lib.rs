@@ -79,7 +79,7 @@ pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{
     Constraint, ConstraintError, PlacementRules, Resources, Roles, Spread, ZONE, label,
 };
-pub use rollouts::{RequestCounts, RolloutPlan, Strategy, Traffic};
+pub use rollouts::{Ejection, RequestCounts, RolloutPlan, Strategy, Traffic};
 pub use route_options::{
     BasicAuthUser, Cidr, FieldName, FieldValue, ForwardAuth, RedirectTarget, RouteOptionError,
     RouteOptions, RouteProtocol,

@@ -67,6 +67,15 @@ pub struct Traffic {
     pub latencies: SortedMap<u8, u64>,
     /// The same requests by route, if the proxy reports that. [`Traffic::add`] omits them.
     pub routes: SortedMap<String, RequestCounts>,
+    /// The instances that the proxy currently ejects. [`Traffic::add`] omits them.
+    pub ejected: SortedMap<crate::InstanceId, Ejection>,
+}
+
+/// What sets an instance apart from the other replicas, so that an ingress avoids it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Ejection {
+    Errors,
+    Latency,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

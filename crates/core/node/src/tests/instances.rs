@@ -316,6 +316,7 @@ fn assignment(sequence: u64, assigned: &[(InstanceId, Phase)]) -> Assignment {
             phase: *phase,
             since: 1,
             moving: false,
+            ejection: None,
             volumes: conduct_scheduler::VolumeFilter::default(),
         });
         let spec = assignment.specs.entry(web()).or_default();

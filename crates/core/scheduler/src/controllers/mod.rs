@@ -13,6 +13,7 @@
 //! | `volumes` | `volumes` |
 //! | `replication` | `replica` of each volume, and which copy is the primary |
 //! | `spreading` | none; requests one move at a time from `replicas` |
+//! | `outliers` | `ejection` of each instance, and `has_failing_requests` of each spec |
 //! | `replicas` | slot contents, through [`Slots`] |
 //! | `jobs` | attempts of scheduled runs |
 
@@ -21,6 +22,7 @@ mod global;
 mod interface;
 mod jobs;
 mod monitor;
+mod outliers;
 mod projects;
 pub(crate) mod replicas;
 mod replication;
@@ -55,6 +57,7 @@ impl Controllers {
             Box::new(replication::ReplicationController::new(slots.seed())),
             Box::new(stranded::StrandedInstances::default()),
             Box::new(spreading::Spreading::default()),
+            Box::new(outliers::Outliers::default()),
             Box::new(replicas::Replicas::new(&slots.assignment)),
             Box::new(jobs::Jobs::default()),
         ];

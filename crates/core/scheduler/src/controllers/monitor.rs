@@ -256,7 +256,7 @@ impl Monitor {
         };
 
         let now = slots.now;
-        let Traffic { requests, errors, latencies, mut routes } = traffic;
+        let Traffic { requests, errors, latencies, mut routes, .. } = traffic;
         if routes.is_empty() {
             routes.insert(service.to_owned(), RequestCounts { requests, errors });
         }

@@ -24,6 +24,7 @@ fn assigned(on: &str, phase: Phase) -> SlotContent {
         phase,
         since: 1,
         moving: false,
+        ejection: None,
         volumes: crate::VolumeFilter::default(),
     })
 }

@@ -38,6 +38,7 @@ impl Case {
             phase,
             since: u64::from(number),
             moving: false,
+            ejection: None,
             volumes: crate::VolumeFilter::default(),
         });
         self.spec(spec).slots.insert(number, Slot { content, early_exits: 0 });

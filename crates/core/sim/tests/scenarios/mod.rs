@@ -6,6 +6,7 @@ mod clocks;
 mod commands;
 mod data_rollbacks;
 mod disks;
+mod ejections;
 mod failover;
 mod floating_ips;
 mod instances;

@@ -10,6 +10,7 @@ mod forward_auth;
 mod instance;
 mod limits;
 mod options;
+mod outliers;
 mod proxy;
 mod retry;
 #[path = "../../../../core/routing/tests/samples/mod.rs"]

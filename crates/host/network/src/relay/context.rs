@@ -16,11 +16,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::directory::{Directory, DirectoryDelta};
 use crate::plan::Setup;
+use crate::relay::lookups::FailedLookups;
 use crate::relay::protocol::FileRequest;
 
 pub(crate) struct Context {
     /// The connections and queries that must finish before a replaced relay exits.
     pub(crate) tasks: TaskTracker,
+    pub(crate) failed_lookups: Mutex<FailedLookups>,
     directory: Mutex<Arc<Directory>>,
     router: Channel,
     /// Requests that await the router's response, oldest first. The socket buffers limit their
@@ -31,7 +33,8 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(setup: Setup, router: Channel) -> Context {
         let directory = Mutex::new(Arc::new(Directory::empty(setup)));
-        Context { tasks: TaskTracker::new(), directory, router, pending: Mutex::default() }
+        let (tasks, failed_lookups, pending) = Default::default();
+        Context { tasks, failed_lookups, directory, router, pending }
     }
 
     pub(crate) fn directory(&self) -> Arc<Directory> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use conduct_io::listener::dns::{self, Transport};
 use conduct_io::pool::{Pool, PoolLimits, Source};
-use conduct_io::tasks::spawn_once;
+use conduct_io::tasks::{lock, spawn_once};
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -65,6 +65,13 @@ impl NameServer {
 
         let directory = self.context.directory();
         let name = question.name.to_ascii().trim_end_matches('.').to_ascii_lowercase();
+        let record = |code: u8| {
+            if let Some(spec) = directory.spec_at(client)
+                && matches!(question.query_type, RecordType::A | RecordType::AAAA)
+            {
+                lock(&self.context.failed_lookups).record(spec.id, &name, code == 0);
+            }
+        };
         let found = match directory.spec_at(client) {
             _ if !is_lookup(&query) => Err(ResponseCode::Refused),
             None => Err(ResponseCode::ServFail),
@@ -73,7 +80,10 @@ impl NameServer {
                 // DNS queries could be used to exfiltrate data.
                 None if !spec.has_outside => Err(ResponseCode::NXDomain),
                 None => match self.forward(spec, &bytes, transport).await {
-                    Some(response) => return Some(response),
+                    Some(response) => {
+                        record(response.get(3)? & 0xf);
+                        return Some(response);
+                    }
                     None => Err(ResponseCode::ServFail),
                 },
             },
@@ -84,6 +94,7 @@ impl NameServer {
         response.metadata.recursion_available = true;
         response.metadata.response_code =
             found.as_ref().err().copied().unwrap_or(ResponseCode::NoError);
+        record(response.metadata.response_code.low());
         let (ttl, records) = found.unwrap_or_default();
         let records = records.into_iter().filter(|data| data.record_type() == question.query_type);
         response

@@ -9,6 +9,7 @@ mod context;
 mod dns;
 mod forward;
 mod ipv6;
+mod lookups;
 mod protocol;
 mod supervisor;
 mod worker;

@@ -36,6 +36,8 @@ pub(crate) enum RelayRequest {
     /// Asks for the IP address of the instance behind a connection that the relay has opened. The
     /// fields are the connection's source and destination addresses.
     FindClient(SocketAddr, SocketAddr),
+    /// Asks for the names that a spec has recently failed to resolve.
+    FailedLookups(conduct_model::SpecId),
     /// Checks that the relay still responds.
     Ping,
     /// Makes the relay exit when its last connection has closed.

@@ -14,7 +14,7 @@ use conduct_helper::isolation::with_context;
 use conduct_helper::socket::SocketKind;
 use conduct_helper::subprocess::cpu_wait;
 use conduct_io::tasks::{lock, spawn_once};
-use conduct_model::{AddressRange, Backoff, SortedMap};
+use conduct_model::{AddressRange, Backoff, SortedMap, SpecId};
 use futures_util::future::join_all;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
@@ -78,6 +78,7 @@ impl RelayHandle {
 enum Job {
     Sync(oneshot::Sender<()>),
     FindClient(SocketAddr, SocketAddr, oneshot::Sender<Option<IpAddr>>),
+    FailedLookups(SpecId, oneshot::Sender<Vec<String>>),
     Drain,
 }
 
@@ -155,6 +156,10 @@ impl Supervisor {
     ) -> Option<IpAddr> {
         let responses = self.run_on_all(|reply| Job::FindClient(source, target, reply)).await;
         responses.into_iter().flatten().next()
+    }
+
+    pub(crate) async fn failed_lookups(&self, spec: SpecId) -> Vec<String> {
+        self.run_on_all(|reply| Job::FailedLookups(spec, reply)).await.concat()
     }
 
     async fn run_on_all<T>(&self, job: impl Fn(oneshot::Sender<T>) -> Job) -> Vec<T> {
@@ -280,12 +285,15 @@ impl Relay {
                     _ = reply
                         .send(self.call(RelayRequest::FindClient(source, target), None).await?);
                 }
+                Some(Job::FailedLookups(spec, reply)) => {
+                    _ = reply.send(self.call(RelayRequest::FailedLookups(spec), None).await?);
+                }
                 Some(Job::Drain) => {
                     self.is_draining = true;
                     self.sync().await?;
-                    self.call(RelayRequest::Drain, None).await?;
+                    self.call::<()>(RelayRequest::Drain, None).await?;
                 }
-                None => _ = self.call(RelayRequest::Ping, None).await?,
+                None => self.call::<()>(RelayRequest::Ping, None).await?,
             }
         }
     }
@@ -301,32 +309,32 @@ impl Relay {
 
         if !Arc::ptr_eq(&directory, &self.directory) {
             let delta = directory.changes_since(&self.directory);
-            self.call(RelayRequest::Update(Box::new(delta)), None).await?;
+            self.call::<()>(RelayRequest::Update(Box::new(delta)), None).await?;
             self.directory = directory;
         }
 
         for listener in self.listeners.keys() {
             if !listeners.contains_key(listener) {
-                self.call(RelayRequest::Close(*listener), None).await?;
+                self.call::<()>(RelayRequest::Close(*listener), None).await?;
             }
         }
         for (listener, sockets) in &listeners {
             if !self.listeners.contains_key(listener) {
                 for socket in sockets.iter() {
-                    self.call(RelayRequest::Socket, Some(socket.as_fd())).await?;
+                    self.call::<()>(RelayRequest::Socket, Some(socket.as_fd())).await?;
                 }
-                self.call(RelayRequest::Open(*listener), None).await?;
+                self.call::<()>(RelayRequest::Open(*listener), None).await?;
             }
         }
         self.listeners = listeners;
         Ok(())
     }
 
-    async fn call(
+    async fn call<T: serde::de::DeserializeOwned>(
         &self,
         request: RelayRequest,
         file: Option<BorrowedFd<'_>>,
-    ) -> io::Result<Option<IpAddr>> {
+    ) -> io::Result<T> {
         let mut exchange = pin!(async {
             self.control.send(&request, file).await?;
             Ok(self.control.receive().await?.0)

@@ -126,6 +126,11 @@ async fn handle_requests(control: &Channel, context: &Arc<Context>) -> io::Resul
             RelayRequest::FindClient(source, target) => {
                 response = forwarder.find_client((source, target));
             }
+            RelayRequest::FailedLookups(spec) => {
+                let names = conduct_io::tasks::lock(&context.failed_lookups).of(spec);
+                control.send(&names, None).await?;
+                continue;
+            }
             RelayRequest::Ping => {}
             RelayRequest::Drain => _ = context.tasks.close(),
         }

@@ -61,7 +61,13 @@ pub fn read_checks(
         });
         let failing = failures.into_iter().map(|(_, check)| check).collect();
         let exited_sidecars = read_json(&dir.exited_sidecars())?.unwrap_or_default();
-        all.push(InstanceChecks { instance, has_check, failing, exited_sidecars });
+        all.push(InstanceChecks {
+            instance,
+            has_check,
+            failing,
+            exited_sidecars,
+            unresolved: Vec::new(),
+        });
     }
     Ok(all)
 }

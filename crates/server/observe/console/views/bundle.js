@@ -69,17 +69,26 @@ const PORTS = {
   cell: ({ instance }) => name(Object.entries(instance.endpoints).map(([endpoint, ports]) => `${endpoint} ${ports.hostPort}`).join(", ")),
 };
 
+/** @type {(nodes: Api.NodeUsage[], instance: string) => string} */
+function describeRequests(nodes, instance) {
+  const sum = (/** @type {keyof Api.InstanceRequests} */ key) => nodes.reduce((total, node) => total + (node.requests[instance]?.[key] ?? 0), 0);
+  const requests = sum("requests");
+  return requests === 0 ? "none" : `${requests}, ${sum("errors")} failed, mean ${Math.ceil(sum("latencyMicros") / requests / 1000)} ms`;
+}
+
 /** @param {Props & {releases?: Api.Bundle[]}} props A service shows the instances of all its releases. */
 export function Instances({ bundle, releases = [bundle] }) {
   const isMissing = !state.rolloutOf.has(bundle.bundleId) && readyOf(bundle) + bundle.completed < scaleOf(bundle);
   const [endpoints, isService] = [Object.entries(bundle.bundleConfig.endpoints), Boolean(serviceOf(bundle))];
   const published = endpoints.flatMap(([, endpoint]) => addresses(endpoint));
+  const { value: usage = [] } = useLoaded(api.usage, bundle.bundleId, 5000);
   return html`${(isMissing || bundle.hasError) && html`<${Section} title="Why instances are missing"><div class="card"><${Reasons} bundle=${bundle} /></div><//>`}
     <${Section} title="Instances">
       ${table("Instances", releases.flatMap(placedOf), "No running instances.", [
         { title: "Instance", isMinor: true, cell: ({ instance }) => html`<code>${instance.instance.slice(0, 7)}</code>` },
         { title: "Node", cell: ({ instance }) => html`<${NodeLink} ...${instance} />` },
         { title: "State", cell: ({ instance }) => html`<${Badge} ...${instanceStatus(instance)} />` },
+        { title: "Requests", isMinor: true, cell: ({ instance }) => describeRequests(usage, instance.instance) },
         ...(isService ? [] : [PORTS]),
         { title: "Started", isMinor: true, cell: ({ instance }) => html`<${Time} time=${instance.startTime} />` },
         { title: "Actions", isActions: true, cell: ({ instance }) => html`<${TerminalLink} instance=${instance} />` },

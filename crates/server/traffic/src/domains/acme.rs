@@ -352,8 +352,13 @@ impl<'a> AcmeClient<'a> {
         let validation = self.solve_challenges(&mut order, dns, &record, &mut values).await;
         for value in &values {
             if let Some(provider) = dns
-                && let Err(error) =
-                    dns::change_record(&self.app.settings, provider, &record, value, false).await
+                && let Err(error) = dns::change_record(
+                    &self.app.settings,
+                    provider,
+                    &record,
+                    &[dns::Change::Remove(value.clone())],
+                )
+                .await
             {
                 tracing::warn!(record, "could not remove the DNS-01 challenge record: {error:#}");
             }
@@ -390,7 +395,13 @@ impl<'a> AcmeClient<'a> {
                 .with_context(|| format!("the CA does not offer the {kind:?} challenge"))?;
             if let Some(provider) = dns {
                 let value = challenge.key_authorization().dns_value();
-                dns::change_record(&self.app.settings, provider, record, &value, true).await?;
+                dns::change_record(
+                    &self.app.settings,
+                    provider,
+                    record,
+                    &[dns::Change::Add(value.clone())],
+                )
+                .await?;
                 values.push(value);
                 sleep(Duration::from_millis(self.settings.dns_wait_ms.unwrap_or(DNS_WAIT_MILLIS)))
                     .await;

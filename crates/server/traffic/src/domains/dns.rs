@@ -1,4 +1,4 @@
-//! DNS client: resolves names, and manages DNS-01 challenge records through RFC 2136 or a hook.
+//! DNS client: resolves names, and changes records through RFC 2136 or a hook.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -88,14 +88,21 @@ pub(super) fn tsig_algorithm(name: &str) -> Option<hmac::Algorithm> {
     known.into_iter().find(|entry| entry.0 == name).map(|entry| entry.1)
 }
 
-/// Adds or removes one value of a TXT record. Other values are preserved, because the DNS-01
-/// challenges for a domain and its wildcard use the same record.
+/// A change to one value of a DNS record. An IP address belongs to an A or AAAA record, and any other
+/// value to a TXT record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Change {
+    Add(String),
+    Remove(String),
+}
+
+/// Applies changes in order, or atomically with RFC 2136. Other values are preserved, because the
+/// DNS-01 challenges for a domain and its wildcard use the same record.
 pub(super) async fn change_record(
     settings: &Settings,
     provider: &DnsProvider,
     record: &str,
-    value: &str,
-    should_add: bool,
+    changes: &[Change],
 ) -> anyhow::Result<()> {
     match provider {
         DnsProvider::Rfc2136 { server, key_name, algorithm: name, secret } => {
@@ -110,8 +117,7 @@ pub(super) async fn change_record(
                 tsig_algorithm(name).context("unknown TSIG algorithm")?,
                 &BASE64_STANDARD.decode(secret)?,
             );
-            let request =
-                sign(encode_update(zone, record, value, should_add)?, key_name, name, &key)?;
+            let request = sign(encode_update(zone, record, changes)?, key_name, name, &key)?;
             let response = exchange(server, &request).await?;
 
             let code = ResponseCode::from(
@@ -126,13 +132,17 @@ pub(super) async fn change_record(
             Ok(())
         }
         DnsProvider::Hook { program, environment } => {
-            let mut command = hooks::command(settings, program)?;
-            command.args([
-                if should_add { "present" } else { "cleanup" },
-                &format!("{record}."),
-                value,
-            ]);
-            run_helper(command, environment).await.with_context(|| format!("hook {program} failed"))
+            for change in changes {
+                let (verb, value) = match change {
+                    Change::Add(value) => ("present", value),
+                    Change::Remove(value) => ("cleanup", value),
+                };
+                let mut command = hooks::command(settings, program)?;
+                command.args([verb, &format!("{record}."), value]);
+                let result = run_helper(command, environment).await;
+                result.with_context(|| format!("hook {program} failed"))?;
+            }
+            Ok(())
         }
         DnsProvider::Lego { .. } => anyhow::bail!("lego manages its own DNS records"),
     }
@@ -147,30 +157,36 @@ fn encode_u16s<const N: usize>(numbers: [u16; N]) -> Vec<u8> {
     numbers.map(u16::to_be_bytes).concat()
 }
 
-fn encode_update(
-    zone: &Name,
-    record: &str,
-    value: &str,
-    should_add: bool,
-) -> anyhow::Result<Vec<u8>> {
+fn encode_update(zone: &Name, record: &str, changes: &[Change]) -> anyhow::Result<Vec<u8>> {
     const UPDATE: u16 = 5 << 11;
-    let (class, seconds) =
-        if should_add { (CLASS_IN, RECORD_TTL_SECONDS) } else { (CLASS_NONE, 0) };
-    Ok([
-        encode_u16s([random_id().as_u128() as u16, UPDATE, 1, 0, 1, 0]),
+    let mut parts = vec![
+        encode_u16s([random_id().as_u128() as u16, UPDATE, 1, 0, changes.len() as u16, 0]),
         zone.to_bytes()?,
         encode_u16s([RecordType::SOA.into(), CLASS_IN]),
-        wire_name(record)?,
-        encode_u16s([RecordType::TXT.into(), class]),
-        seconds.to_be_bytes().to_vec(),
-        encode_u16s([value.len() as u16 + 1]),
-        [&[value.len() as u8], value.as_bytes()].concat(),
-    ]
-    .concat())
+    ];
+    for change in changes {
+        let (value, class, seconds) = match change {
+            Change::Add(value) => (value, CLASS_IN, RECORD_TTL_SECONDS),
+            Change::Remove(value) => (value, CLASS_NONE, 0),
+        };
+        let (kind, data) = match value.parse() {
+            Ok(IpAddr::V4(ip)) => (RecordType::A, ip.octets().to_vec()),
+            Ok(IpAddr::V6(ip)) => (RecordType::AAAA, ip.octets().to_vec()),
+            Err(_) => (RecordType::TXT, [&[value.len() as u8], value.as_bytes()].concat()),
+        };
+        parts.extend([
+            wire_name(record)?,
+            encode_u16s([kind.into(), class]),
+            seconds.to_be_bytes().to_vec(),
+            encode_u16s([data.len() as u16]),
+            data,
+        ]);
+    }
+    Ok(parts.concat())
 }
 
 /// Appends a TSIG signature (RFC 8945). The response signature is not verified, since a forged
-/// response could only make a certificate request fail.
+/// response could only hide a failure.
 fn sign(
     mut message: Vec<u8>,
     key_name: &str,

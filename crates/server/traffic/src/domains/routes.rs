@@ -25,6 +25,7 @@ use conduct_node::{Command, Secret, View};
 use crate::domains::acme::{decode_key, http_client, load_acme_settings, settings_id};
 use crate::domains::ca::{InternalCa, is_ca_outdated};
 use crate::domains::dns::tsig_algorithm;
+use crate::domains::failover::{self, Updates};
 use crate::domains::issuance::{IssuanceProblem, current_problem, needs_acme};
 use crate::domains::store::{
     CERTIFICATE_SECRET_PREFIX, Certificate, CertificateSet, DomainAgent, load_certificates,
@@ -244,12 +245,17 @@ pub fn domain_alerts(app: &App, view: &View) -> Vec<DomainAlert> {
         })
     };
 
+    let failures = app.extension::<Updates>().failures().into_iter().map(|(domain, reason)| {
+        let message = format!("The DNS records of {domain} cannot be updated: {reason}");
+        DomainAlert { name: "DnsUpdateFailing", domain, seconds: 30, message }
+    });
     required_domains(view)
         .into_keys()
         .chain(custom)
         .collect::<SortedSet<_>>()
         .into_iter()
         .filter_map(alert)
+        .chain(failures)
         .collect()
 }
 
@@ -486,8 +492,12 @@ async fn set_acme(
     Json(mut settings): Json<AcmeSettings>,
 ) -> Result<Json<Done>, ApiError> {
     client.check_unscoped()?;
-    restore_redacted_secrets(&mut settings, load_acme_settings(&app, &*current_view(&app).await?));
-    validate_settings(&settings).map_err(|error| ApiError::malformed(format!("{error:#}")))?;
+    let view = current_view(&app).await?;
+    let current = load_acme_settings(&app, &view);
+    restore_redacted_secrets(&mut settings, current.clone());
+    let malformed = |error: anyhow::Error| ApiError::malformed(format!("{error:#}"));
+    validate_settings(&settings).map_err(malformed)?;
+    failover::check_settings(&app, &view, &current, &settings).await.map_err(malformed)?;
 
     let command = seal_secret(&app, &settings_id(), &settings, &client.principal.name)
         .map_err(|_| no_secrets_key_error())?;

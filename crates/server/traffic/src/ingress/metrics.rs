@@ -3,9 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use conduct_ingress::{LATENCY_BUCKETS_MICROS, MetricsDelta, RequestStats};
+use conduct_api::InstanceRequests;
+use conduct_ingress::{InstanceStats, LATENCY_BUCKETS_MICROS, MetricsDelta, RequestStats};
 use conduct_io::tasks::lock;
-use conduct_model::SortedMap;
+use conduct_model::{InstanceId, SortedMap};
 use conduct_node::View;
 use conduct_routing::RoutingTable;
 use prometheus_client::collector::Collector;
@@ -30,6 +31,8 @@ struct Totals {
     /// backlog before the daemon has computed any routes.
     unknown: SortedMap<String, RequestStats>,
     rejected: SortedMap<u16, u64>,
+    /// The totals of the instances that have a route.
+    instances: SortedMap<InstanceId, InstanceRequests>,
 }
 
 impl Totals {
@@ -86,6 +89,19 @@ impl RequestMetrics {
         }
     }
 
+    pub(super) fn sync_instances(&self, routed: impl Iterator<Item = InstanceId>) {
+        let instances = &mut lock(&self.0).instances;
+        let totals = |id| (id, instances.get(&id).copied().unwrap_or_default());
+        *instances = routed.map(totals).collect();
+    }
+
+    /// Returns the totals of each instance that has had a request, keyed by its ID.
+    pub fn instance_requests(&self) -> SortedMap<String, InstanceRequests> {
+        let totals = lock(&self.0);
+        let used = totals.instances.iter().filter(|(_, counts)| counts.requests > 0);
+        used.map(|(id, counts)| (id.to_string(), *counts)).collect()
+    }
+
     /// Adds the request metrics reported by an ingress worker to the totals. Unknown specs and
     /// invalid status codes are not exported, so a worker cannot create arbitrary metric series.
     pub fn add(&self, delta: &MetricsDelta) {
@@ -95,6 +111,12 @@ impl RequestMetrics {
                 spec.counts.add(counts);
             } else if totals.unknown.len() < UNKNOWN_SPECS_MAX && id.len() <= SPEC_ID_BYTES_MAX {
                 totals.unknown.entry(id.clone()).or_default().add(counts);
+            }
+        }
+        for (id, InstanceStats { requests, errors, micros, .. }) in delta.instances.iter().copied()
+        {
+            if let Some(total) = totals.instances.get_mut(&id) {
+                *total = total.plus(InstanceRequests { requests, errors, latency_micros: micros });
             }
         }
         for (status, count) in delta.rejected.range(100..600) {

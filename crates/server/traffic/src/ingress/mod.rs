@@ -293,11 +293,20 @@ async fn receive_reports(app: &App, channel: &Channel, first_version: u64) -> io
 /// Records the metrics and trace spans that an ingress worker reported, and forwards each spec's
 /// request statistics to the node that owns its project.
 async fn handle_report(app: &App, Report { counts, mut traffic, spans }: Report) {
+    let view = app.node.latest_view();
     app.extension::<RequestMetrics>().add(&counts);
+    for (instance, ejection) in
+        counts.instances.iter().filter_map(|(id, own)| Some((id, own.ejection?)))
+    {
+        if let Some((id, _)) =
+            view.specs.iter().find(|(_, spec)| spec.instances.contains_key(instance))
+        {
+            traffic.entry(id.to_string()).or_default().ejected.insert(*instance, ejection);
+        }
+    }
     spans.into_iter().for_each(|span| app.extension::<Traces>().tracer.record(span));
 
     if !traffic.is_empty() {
-        let view = app.node.latest_view();
         let counts: Vec<_> = view
             .specs
             .keys()

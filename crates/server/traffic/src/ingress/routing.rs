@@ -126,6 +126,8 @@ async fn publish_changes(
         let ChangedItems { before, after } = backends.update(&view);
         if before != after {
             routes.backends = backends.iter().copied().collect();
+            let routed = backends.iter().map(|(_, backend)| backend.process.instance);
+            app.extension::<RequestMetrics>().sync_instances(routed);
         }
 
         let known_conflicts = table.conflicts.clone();

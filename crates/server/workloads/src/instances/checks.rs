@@ -1,5 +1,7 @@
 //! Collects failing instance health checks for `conduct why`.
 
+use std::time::Duration;
+
 use conduct_api::{Diagnosis, FailingCheck, InstanceChecks};
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
@@ -10,6 +12,9 @@ use conduct_net::Sender;
 use conduct_node::{InstanceState, View};
 use conduct_runtime::read_checks;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+const ROUTER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Adds the spec's failing health checks to the diagnosis `why`. Check output is not part of the
 /// replicated state, so it is fetched from the nodes that run the instances.
@@ -45,6 +50,9 @@ pub(crate) async fn add_checks(
                 reason.has_check = Some(checks.has_check);
             }
 
+            if client.principal.role >= Role::Logs {
+                reason.unresolved.extend(checks.unresolved);
+            }
             for (component, state) in checks.exited_sidecars {
                 reason.exited_sidecars.insert(format!("{}/{component}", checks.instance), state);
             }
@@ -81,6 +89,19 @@ impl PeerRequest for ReadChecks {
 
     async fn handle(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
         let runs = app.runtime.runs().to_owned();
-        Ok(spawn_blocking(move || read_checks(&runs, &self.0)).await??)
+        let mut all = spawn_blocking(move || read_checks(&runs, &self.0)).await??;
+        let view = app.node.latest_view();
+        for checks in &mut all {
+            let found =
+                view.specs.iter().find(|(_, spec)| spec.instances.contains_key(&checks.instance));
+            // Without a working router, no lookups were seen.
+            if let Some((spec, _)) = found
+                && let Ok(Ok(names)) =
+                    timeout(ROUTER_TIMEOUT, app.runtime.network().failed_lookups(*spec)).await
+            {
+                checks.unresolved = names;
+            }
+        }
+        Ok(all)
     }
 }

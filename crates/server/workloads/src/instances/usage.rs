@@ -80,6 +80,7 @@ async fn usage(app: App, client: Client) -> Result<List<NodeUsage>, ApiError> {
         let mut usage =
             response.and_then(|(_, result)| result.as_ref().ok()).cloned().unwrap_or_default();
         usage.instances.retain(|entry| visible.contains(&entry.instance));
+        usage.requests.retain(|instance, _| visible.contains(instance));
         usage.volumes.retain(|entry| allowed_id(&client, &entry.volume).is_ok());
         NodeUsage { host: host_of(&view, *node), ..usage }
     });
@@ -313,7 +314,8 @@ async fn traffic(
 
 pub async fn read_local_usage(app: &App) -> anyhow::Result<NodeUsage> {
     let runtime = app.runtime.clone();
-    Ok(spawn_blocking(move || runtime.usage()).await??)
+    let usage = spawn_blocking(move || runtime.usage()).await??;
+    Ok(NodeUsage { requests: app.extension::<RequestMetrics>().instance_requests(), ..usage })
 }
 
 /// Peer request for the current resource usage of a node and its instances.
