@@ -13,7 +13,7 @@ import collections, contextlib, glob, json, os, pathlib, random, re, resource, s
 
 import psycopg2
 
-from common import (MIB, TRANSIENT_ERRORS, Task, allocated_mib, api, block_devices, capacity, compare_fio, compare_pgbench, fill_command,
+from common import (MIB, TRANSIENT_ERRORS, Task, allocated_mib, api, block_devices, capacity, check_target, compare_fio, compare_pgbench, fill_command,
                     is_suspended, main, mapping_name, mounts, occupy, postgres_service, read, run_steps, sh,
                     snapshot_devices, take_snapshot, until, wait_for_alert)
 
@@ -1231,7 +1231,7 @@ services:
     image: busybox
     command: sleep 100000
     stop_signal: KILL
-    environment: {CODE: "VERSION"}
+    environment: {CODE: "NUMBER"}
     volumes: ["uploads:/uploads"]
     depends_on: {migrate: {condition: service_completed_successfully}}
 volumes: {data: , uploads: }
@@ -1244,7 +1244,7 @@ def data_rollback(size_mib):
     query = lambda text: run(f"exec db -- psql -h 127.0.0.1 -U postgres -Atc '{text}'")
 
     def release(version, statement, status=0):
-        (HOME / "shop.yaml").write_text(MIGRATING.replace("VERSION", str(version)).replace("STATEMENT", statement).replace("STATUS", str(status)))
+        (HOME / "shop.yaml").write_text(MIGRATING.replace("NUMBER", str(version)).replace("STATEMENT", statement).replace("STATUS", str(status)))
         return run("up -f shop.yaml --wait-timeout 800 2>&1", check=status == 0)
 
     def timed_snapshot(*args):

@@ -24,11 +24,12 @@ services:
       - |
         import http.server, os
         class Handler(http.server.BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
             def do_GET(self):
                 self.send_response(500 if os.path.exists("/broken") else 200)
                 self.send_header("Content-Length", "0")
                 self.end_headers()
-        http.server.HTTPServer(("", 80), Handler).serve_forever()
+        http.server.ThreadingHTTPServer(("", 80), Handler).serve_forever()
 "#;
 
 #[test]
@@ -47,7 +48,7 @@ fn a_failing_replica_is_ejected_named_and_replaced_with_a_fresh_container() {
         let address = SocketAddr::from((cluster[node].ip(), 18080));
         let status =
             || http::request(address, "GET", "/", &[], b"").map(|response| response.status);
-        (0..90).filter(|_| status() != Ok(200)).count()
+        std::iter::repeat_with(status).take(90).filter(|status| *status != Ok(200)).count()
     };
     let receiver = Receiver::start();
     conduct(&format!("monitor notifier set team {}", receiver.url("/chat"))).ok();

@@ -3,7 +3,7 @@ declare namespace Api {
   type Accepted = { "bundleId": string; "durability": number; "requestId": string };
   type Access = { "name": string; "role": string; "scopes": Array<string> };
   type Acl = { "http": HttpAcl | null; "tcp": PortAcl | null; "udp": PortAcl | null };
-  type AcmeSettings = { "directory": string | null; "dns": DnsProvider | null; "dnsWaitMs": number | null; "email": string | null; "externalAccount": ExternalAccount | null; "resolver": string | null; "root": string | null; "skipsCheck": boolean };
+  type AcmeSettings = { "directory": string | null; "dns": DnsProvider | null; "dnsWaitMs": number | null; "email": string | null; "externalAccount": ExternalAccount | null; "failover": Record<string, unknown>; "resolver": string | null; "root": string | null; "skipsCheck": boolean };
   type Agent = { "address": string; "draining": boolean; "hasDrbd": boolean; "key": string; "observedBy": Array<AgentObserver>; "resourceAvailable": AgentResources | null; "resourceCapacity": AgentResources | null; "roles": Array<string> };
   type AgentObserver = { "node": TextUid };
   type AgentResources = { "diskSpace": number; "memory": number; "nrOfCpus": number };
@@ -14,7 +14,7 @@ declare namespace Api {
   type AuditResult = "done" | "rejected" | "unknown" | "damaged";
   type Autoscaling = { "id": string; "message": string; "policy": AutoscalingPolicy; "scale": number };
   type AutoscalingPolicy = { "cooldownMs": number | null; "cpuPercent": number | null; "max": number; "min": number; "requestsPerSecond": number | null };
-  type AwaitedJob = { "release": number; "service": string };
+  type AwaitedJob = { "release": number; "service": string; "specId": string };
   type BackupDestination = { "kind": "directory"; "path": string } | { "accessKeyId": string; "kind": "s3"; "region": string | null; "secretAccessKey": string; "url": string };
   type BackupRequest = { "spec": string | null };
   type BackupResponse = { "isCurrent": boolean; "state": SavedState };
@@ -28,7 +28,7 @@ declare namespace Api {
   type ClusterImages = { "parts": Record<string, Array<string>>; "platforms": Array<string>; "pushed": Array<string> };
   type ClusterSummary = { "ingressHttpsPort": number | null; "ingressPort": number | null; "node": string; "problems": Array<Problem>; "quarantine": string | null };
   type CustomCertificate = { "certificate": string; "key": string };
-  type Diagnosis = { "archive": string | null; "conflicts": Array<string>; "domains": Array<string>; "exitedSidecars": Record<string, string>; "failingChecks": Array<string>; "hasCheck": boolean | null; "hasClosedPort": boolean; "missing": number; "networks": Array<string>; "nodes": Array<NodeDiagnosis>; "overall": string | null; "specId": string; "stays": Array<NodeDiagnosis>; "unplaceable": number; "waits": Array<string> };
+  type Diagnosis = { "archive": string | null; "conflicts": Array<string>; "domains": Array<string>; "exitedSidecars": Record<string, string>; "failingChecks": Array<string>; "hasCheck": boolean | null; "hasClosedPort": boolean; "missing": number; "networks": Array<string>; "nodes": Array<NodeDiagnosis>; "overall": string | null; "specId": string; "stays": Array<NodeDiagnosis>; "unplaceable": number; "unresolved": Array<string>; "waits": Array<string> };
   type DiskReport = { "nodes": Array<NodeDisk>; "services": Array<ServiceImages> };
   type DnsProvider = { "algorithm": string; "key_name": string; "secret": string; "server": string; "type": "rfc2136" } | { "environment": Record<string, string>; "provider": string; "type": "lego" } | { "environment": Record<string, string>; "program": string; "type": "hook" };
   type Domain = { "expiresAt": Timestamp | null; "id": string; "isReady": boolean; "issuer": string | null; "problem": string | null; "retryAt": Timestamp | null; "services": Array<string>; "source": CertificateSource | null; "url": string };
@@ -50,6 +50,7 @@ declare namespace Api {
   type ImageSource = { "credentials": RegistryCredentials | null; "image": string };
   type Installation = { "bundleFile": string; "configurationFile": string | null; "uniqueAddress": UniqueAddress };
   type InstanceFailure = { "exitStatus": number | null; "isOutOfMemory": boolean; "reason": string };
+  type InstanceRequests = { "errors": number; "latencyMicros": number; "requests": number };
   type InstanceUsage = { "instance": string; "usage": Usage };
   type JobRun = { "dueAt": Timestamp; "instance": string | null; "job": string; "message": string; "number": number; "state": JobRunState };
   type JobRunState = "active" | "succeeded" | "failed" | "stopped" | "skipped" | "missed";
@@ -89,10 +90,10 @@ declare namespace Api {
   type NodePaths = { "host": string; "present": Array<string> };
   type NodeStateSummary = { "hasQuorum": boolean; "instances": number; "secrets": number; "specs": number; "votersEpoch": number };
   type NodeSummary = { "capacity": AgentResources; "free": AgentResources; "host": string; "isCore": boolean; "isDraining": boolean; "isVoter": boolean; "key": string; "roles": Array<string>; "runsInstances": boolean; "verdict": string; "version": string };
-  type NodeUsage = { "cpus": number; "diskBytes": number; "diskFreeBytes": number; "host": string; "instances": Array<InstanceUsage>; "machine": Usage | null; "uptimeMs": number; "volumes": Array<VolumeUsage> };
+  type NodeUsage = { "cpus": number; "diskBytes": number; "diskFreeBytes": number; "host": string; "instances": Array<InstanceUsage>; "machine": Usage | null; "requests": Record<string, InstanceRequests>; "uptimeMs": number; "volumes": Array<VolumeUsage> };
   type NodeVersion = { "architecture": string; "host": string; "id": string; "isCore": boolean; "lastUpgrade": Upgrade | null; "previous": BinaryInfo | null; "problem": string | null; "running": BinaryInfo };
   type Notifier = { "id": string; "pending": number; "problem": string | null; "target": string };
-  type NotifierRequest = { "from": string | null; "to": Array<string>; "url": string };
+  type NotifierRequest = { "body": string | null; "from": string | null; "heartbeat": boolean; "to": Array<string>; "url": string };
   type OffsiteBackup = { "items": Array<OffsiteItem>; "location": string | null };
   type OffsiteEvent = { "progress": string } | { "done": OffsiteBackup } | { "failed": string };
   type OffsiteItem = { "damage": string | null; "isExcluded": boolean; "name": string; "problem": string | null; "takenAt": Timestamp | null; "verifiedAt": Timestamp | null };
@@ -109,10 +110,10 @@ declare namespace Api {
   type PreviewSource = { "names": Array<string>; "project": string };
   type Problem = { "cause": Symptom; "consequences": Array<Symptom> };
   type Project = { "name": string; "owner": string | null; "preview": Preview | null; "releases": Array<ProjectRelease>; "services": Array<ProjectService> };
-  type ProjectApply = { "commit": string | null; "deadlineMs": number | null; "envFiles": Array<string> | null; "generatedSecrets": Record<string, number>; "keep": Array<string> | null; "noRollback": boolean; "secrets": Record<string, string | null>; "services": Record<string, ServiceApply>; "stopTimeoutSeconds": number | null };
+  type ProjectApply = { "commit": string | null; "deadlineMs": number | null; "envFiles": Array<string> | null; "generatedSecrets": Record<string, number>; "keep": Array<string> | null; "noRollback": boolean; "secrets": Record<string, string | null>; "services": Record<string, ServiceApply>; "snapshot": boolean | null; "stopTimeoutSeconds": number | null };
   type ProjectChange = { "action": "deploy"; "service": string; "specId": string } | { "action": "scale"; "replicas": Record<string, number> } | { "action": "stop"; "services": Array<string>; "stopTimeoutSeconds": number | null } | { "action": "start"; "services": Array<string> } | { "action": "restart"; "services": Array<string>; "stopTimeoutSeconds": number | null };
-  type ProjectRelease = { "by": string; "commit": string | null; "commitUrl": string | null; "endedAt": Timestamp | null; "envFiles": Array<string>; "failedSpecId": string | null; "failure": string | null; "id": string; "isFirst": boolean; "kind": ReleaseKind; "message": string; "monitoring": MonitoringState | null; "number": number; "removed": Array<string>; "reverts": number | null; "rollbackTo": number | null; "secrets": Array<string>; "services": Array<ReleaseService>; "startedAt": Timestamp; "state": ReleaseState; "waitsFor": AwaitedJob | null };
-  type ProjectRollback = { "dryRun": boolean; "service": string | null; "to": number | null };
+  type ProjectRelease = { "by": string; "commit": string | null; "commitUrl": string | null; "dataStep": string | null; "endedAt": Timestamp | null; "envFiles": Array<string>; "failedSpecId": string | null; "failure": string | null; "id": string; "isFirst": boolean; "kind": ReleaseKind; "message": string; "monitoring": MonitoringState | null; "number": number; "removed": Array<string>; "restores": ReleaseSnapshot | null; "reverts": number | null; "rollbackTo": number | null; "secrets": Array<string>; "services": Array<ReleaseService>; "snapshot": ReleaseSnapshot | null; "startedAt": Timestamp; "state": ReleaseState; "waitsFor": AwaitedJob | null };
+  type ProjectRollback = { "before": number | null; "dryRun": boolean; "service": string | null; "to": number | null; "withData": boolean };
   type ProjectService = { "dependsOn": Array<string>; "exitStatus": number | null; "hasAnonymousVolumes": boolean; "hasFailed": boolean; "image": string | null; "isJob": boolean; "name": string; "policies": ServicePolicies; "problem": string | null; "ready": number; "replicaOf": string | null; "replicas": number; "restartsWith": Array<string>; "scale": number; "sidecars": Record<string, string>; "specId": string; "state": ServiceState };
   type Quota = { "id": string; "limits": QuotaAmounts; "used": QuotaAmounts };
   type QuotaAmounts = { "cpus": number | null; "diskBytes": number | null; "instances": number | null; "memoryBytes": number | null; "secrets": number | null; "volumes": number | null };
@@ -125,6 +126,7 @@ declare namespace Api {
   type RegistryCredentials = { "password": string; "username": string };
   type ReleaseKind = "up" | "rollback" | "down" | "purge" | "deploy" | "scale" | "stop" | "start" | "restart";
   type ReleaseService = { "action": ServiceAction; "changes": Array<string>; "image": string | null; "isJob": boolean; "isRestarted": boolean; "isScheduled": boolean; "message": string | null; "name": string; "progress": ServiceProgress | null; "replicas": number; "specId": string };
+  type ReleaseSnapshot = { "before": number; "release": number; "takenAt": Timestamp; "volumes": Array<string> };
   type ReleaseState = "deploying" | "rollingBack" | "succeeded" | "rolledBack" | "failed" | "superseded";
   type ReleaseTraffic = { "errors": number; "p99Ms": number | null; "requests": number };
   type ReplicaStatus = "current" | "disconnected" | "unverified" | "resyncing" | "outdated" | "nodeDown" | "missing";
@@ -168,7 +170,7 @@ declare namespace Api {
   type SnapshotEvent = { "progress": SnapshotProgress } | { "done": SnapshotReport } | { "failed": string };
   type SnapshotList = { "localFailure": string | null; "offsiteFailure": string | null; "snapshots": Array<Snapshot>; "unreachable": Array<string> };
   type SnapshotProgress = { "doneBytes": number; "step": string; "totalBytes": number };
-  type SnapshotReason = "manual" | "scheduled" | "before-restore" | "before-remove";
+  type SnapshotReason = "manual" | "scheduled" | "before-restore" | "before-remove" | "before-release";
   type SnapshotReport = { "addedBytes": number; "otherVolumes": Array<string>; "pausedMs": number | null; "snapshot": Snapshot; "warnings": Array<string> };
   type SourceVolume = { "host": string | null; "name": string; "sizeBytes": number | null; "snapshot": string | null; "snapshotAt": Timestamp | null };
   type SsoAttempt = { "state": string; "url": string; "verifier": string };
@@ -200,8 +202,8 @@ declare namespace Api {
   type UsagePoint = { "cpuMillis": number; "errors": number; "memoryBytes": number; "requests": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };
   type Vec = Array<string>;
-  type Volume = { "copy": VolumeLocation | null; "failoverProblem": string | null; "failure": string | null; "hasScopedAccess": boolean; "id": string; "isLocked": boolean; "isNamed": boolean; "isSwitching": boolean; "isUnprotected": boolean; "lacksNodes": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "recovery": VolumeRecovery | null; "replica": VolumeReplica | null; "sharedWith": Array<string>; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
-  type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore" | "lock";
+  type Volume = { "copy": VolumeLocation | null; "failoverProblem": string | null; "failure": string | null; "hasReleaseSnapshots": boolean; "hasScopedAccess": boolean; "id": string; "isImported": boolean; "isLocked": boolean; "isNamed": boolean; "isSwitching": boolean; "isUnprotected": boolean; "lacksNodes": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "recovery": VolumeRecovery | null; "replica": VolumeReplica | null; "sharedWith": Array<string>; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
+  type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore" | "lock" | "import" | "replace";
   type VolumeChange = { "action": VolumeAction; "copy": string | null; "files": string | null; "node": string | null; "others": Array<string>; "sizeBytes": number | null; "snapshot": string | null; "source": string | null };
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
   type VolumeLoss = { "id": string; "replica": string | null; "snapshotAt": Timestamp | null; "storedOn": string | null };

@@ -4,6 +4,7 @@
 //! and only in an update that first adds a working one of the same family. So the records never
 //! become empty, whatever earlier updates have done.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use conduct_net::Sender;
 use conduct_node::{MemberView, Status, View};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::domains::acme::load_acme_settings;
@@ -150,6 +152,14 @@ fn is_at(member: &MemberView, ip: IpAddr) -> bool {
     member.address.is_some_and(|address| address.ip() == ip)
 }
 
+/// An ingress outlives its daemon, so only its status port tells whether such a node still serves.
+async fn has_lost_ingress(app: &App, node: IpAddr) -> bool {
+    let Some(ingress) = &app.settings.ingress else { return false };
+    let connected =
+        timeout(QUERY_TIMEOUT, TcpStream::connect((node, ingress.proxy.status_port))).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
 async fn read_states(
     app: &App,
     view: &View,
@@ -163,6 +173,7 @@ async fn read_states(
         let state = match member.status {
             Status::Down | Status::Left => NodeState::Gone,
             _ if member.draining => NodeState::Gone,
+            Status::Restarting if has_lost_ingress(app, ip).await => NodeState::Gone,
             Status::Unreachable | Status::Restarting => NodeState::Unknown,
             Status::Alive => match timeout(QUERY_TIMEOUT, app.call(key, IsServing)).await {
                 Ok(Ok(true)) => NodeState::Serving,
