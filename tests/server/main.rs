@@ -39,6 +39,7 @@ const CASES: &[Case] = cases![
     volumes_grow_and_snapshots_do_not_stall_them,
     replicated_databases_lose_no_write,
     a_rollback_with_data_undoes_a_failed_migration,
+    the_failover_drill_reports_a_planted_loss,
 ];
 
 const CLUSTER_CASE: &str = "three_servers_follow_the_readme_and_survive_a_power_failure";
@@ -399,6 +400,10 @@ fn replicated_databases_lose_no_write(server: &Server) {
     let count = env_number("CONDUCT_FAULTS", 100);
     let steps = format!("set_up regressions throughput random_faults {first} {count} tear_down");
     server.run_steps("replication.py", &steps);
+}
+
+fn the_failover_drill_reports_a_planted_loss(server: &Server) {
+    server.run_steps("replication.py", "set_up drill tear_down");
 }
 
 fn a_rollback_with_data_undoes_a_failed_migration(server: &Server) {

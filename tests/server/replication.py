@@ -1288,6 +1288,46 @@ def data_rollback(size_mib):
         run(f"volume remove shop/{name} --no-snapshot --yes")
 
 
+def drill():
+    """The user's failover drill passes, notices a planted loss, and leaves other projects and the nodes as they were."""
+    def run(options=""):
+        return json.loads(conduct(f"cluster test --failover {options} --wait-timeout 300 -o json", check=False))
+
+    def logs():
+        return [path for node in NODES for path in pathlib.Path(state_dir(node)).glob("volumes/cluster-test-*/data/*/mount/data/log")]
+
+    def check_nothing_is_left():
+        assert api(state_dir(1), "projects") == projects
+        until("the disks are gone", lambda: not sh("find /n?/state/volumes -maxdepth 3 -path '*/cluster-test-*/*/*'"))
+        until("the rules are gone", lambda: "isolation" not in sh("nft list tables"))
+        wait_for_replicas()
+
+    pause_writers()
+    projects, before = api(state_dir(1), "projects"), wait_for_replicas()
+    print(report := run())
+    assert report["hasPassed"] and report["failover"]["lostWrites"] == 0
+    check_nothing_is_left()
+    assert [volume["copy"] for volume in volumes().values()] == [volume["copy"] for volume in before.values()]
+    assert "DiskFailing" not in conduct("events")
+    assert "does not belong" in sh(f"""curl -s --unix-socket {state_dir(1)}/control.sock http://node/v2/volume-fault/replicas/redis \
+        --json '{{"kind": "disk", "copy": "{before["redis"]["copy"]["epoch"]}"}}'""")
+
+    task = Task(run, "--image busybox")
+    with until("the drill writes", lambda: next(path for path in logs() if path.stat().st_size), timeout=300, interval=0.1).open("r+") as log:
+        log.write("  ")
+        log.flush()
+        os.fsync(log)
+    print(report := task.result())
+    assert not report["hasPassed"] and report["failover"]["lostWrites"] == 1
+    check_nothing_is_left()
+
+    print(report := run("--isolate-node --yes"))
+    assert report["hasPassed"] and "was isolated" in report["steps"][2]["detail"]
+    projects = api(state_dir(1), "projects")
+    assert [project["name"] for project in projects] == ["replicas"]
+    check_nothing_is_left()
+
+
 def failover_during_resize():
     """The primary is partitioned while DRBD's receiver thread waits for pending writes."""
     with scratch_volume() as (volume, write):

@@ -51,8 +51,8 @@ fn pending_instances_start_when_a_node_joins_and_cluster_test_cleans_up() {
     }
 }
 
-/// Runs `conduct cluster test` three times: one run passes, one is interrupted and one fails. Each
-/// run must clean up and leave the bundle `id` undisturbed.
+/// Runs `conduct cluster test` so that it passes, is interrupted and fails. Each run must clean up
+/// and leave the bundle `id` undisturbed.
 fn check_cluster_test(cluster: &Cluster, id: &str) {
     let node = &cluster[0];
     let before = node.instances(id).unwrap();
@@ -90,6 +90,13 @@ fn check_cluster_test(cluster: &Cluster, id: &str) {
         assert_eq!(interrupted.status.code(), Some(code), "{interrupted:?}");
         assert_nothing_is_left(1);
     }
+    let drill = run(test().arg("--failover"));
+    drill.failed(1, "DRBD");
+    assert_eq!(results(&drill.stdout), format!("failed {}passed", "skipped ".repeat(4)));
+    assert_eq!(node.json("/v2/volumes").unwrap(), json!([]));
+    assert_nothing_is_left(1);
+    run(test().args(["--failover", "--isolate-node"])).failed(2, "add --yes");
+
     run(test().args(["--image", "./app.tar"])).failed(2, "expected an image name");
 
     // A test instance needs 16 MiB, so fill one node until at most 8 MiB are free.

@@ -807,7 +807,13 @@ impl Node {
             has_disk_fault: member.key == self.shared.me && self.shared.persistence.is_failing()
                 || offer.is_some_and(|offer| {
                     offer.closed == Some(ClosedReason::DiskFailing)
-                        || offer.copies.iter().any(|(_, state)| state.has_disk_fault())
+                        || offer.copies.iter().any(|(copy, state)| {
+                            // A failover drill detaches the disk of its own volume.
+                            state.has_disk_fault()
+                                && !conduct_model::previews::is_test_project(
+                                    copy.volume.project.as_str(),
+                                )
+                        })
                 }),
             // The local node's record may still be from its previous generation.
             adopting: if member.key == self.shared.me {

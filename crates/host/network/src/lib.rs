@@ -27,6 +27,7 @@ mod firewall;
 mod floating;
 mod instance;
 mod ipv6;
+mod isolation;
 mod links;
 mod namespace;
 mod netlink;
@@ -50,6 +51,7 @@ pub use floating::FloatingIp;
 pub use instance::{
     NAME_SERVER, NetworkSpec, RESOLV_CONF, enter_network_namespace, network_owner, read_node_file,
 };
+pub use isolation::Isolation;
 pub use links::Link;
 pub use namespace::{Namespaces, run_in_namespace};
 pub use plan::{

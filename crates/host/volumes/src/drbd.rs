@@ -465,6 +465,11 @@ impl Resource {
         }
     }
 
+    /// Detaches the disk, as DRBD does after an I/O error.
+    pub(crate) fn fail_disk(&self) -> io::Result<()> {
+        self.run_command("detach", "--force=yes")
+    }
+
     pub(crate) fn demote(&self) -> io::Result<()> {
         self.run_command("secondary", "")
     }

@@ -22,6 +22,7 @@ use crate::directory::{
     create_data_dir, random_number,
 };
 use crate::disk::{remove_tree, round_for_report, tree_bytes};
+use crate::drbd::Resource;
 use crate::error::VolumeError;
 use crate::growth;
 use crate::ids::OwnerMap;
@@ -552,6 +553,15 @@ impl Volumes {
         let volumes = held.iter().map(|held| (held.copy.clone(), Arc::clone(&held.work.snapshot)));
         let volumes = volumes.collect();
         blocking(move || VolumeSnapshot::take(volumes)).await
+    }
+
+    /// Makes a replicated copy lose its disk permanently, for a failover drill.
+    pub async fn fail_disk(&self, copy: VolumeCopy) -> io::Result<()> {
+        let detach = move || match Resource::find(&copy)? {
+            Some((resource, _)) => resource.fail_disk(),
+            None => Err(io::Error::other(format!("{} is not replicated", copy.volume))),
+        };
+        blocking(detach).await
     }
 
     /// Returns whether a copy lacks a dedicated file system, and therefore copy-on-write snapshots.

@@ -84,6 +84,7 @@ fn sections() -> Vec<Section> {
         ),
         section("Members and agents", Port::Control, nodes::members::routes()),
         section("Reboots", Port::Control, nodes::reboots::routes()),
+        section("Failover drills", Port::Control, nodes::faults::routes()),
         section("Versions and upgrades", Port::Control, upgrades::routes::routes()),
         section("Events", Port::Control, conduct_observe::events::routes()),
         section("Access", Port::Control, conduct_access::tokens::routes()),

@@ -8,6 +8,7 @@ use conduct_access::secrets::{CreateSecret, DecryptSecret};
 use conduct_access::with_secret::WithSecret;
 use conduct_admin::backups::offsite::RunBackup;
 use conduct_admin::nodes::admin::DrainSender;
+use conduct_admin::nodes::faults::InjectFault;
 use conduct_admin::nodes::firewall::AnnounceSource;
 use conduct_admin::nodes::joining::{JoinTokenUse, StoredJoinToken};
 use conduct_admin::nodes::key_rotation::FetchKeys;
@@ -131,7 +132,7 @@ fn add_requests(golden: &mut Golden) {
         golden, add, PeerRequest:
         AlertLog CredentialsRequest ReadStateSummary Chunk CreateSecret DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
-        ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine AnnounceSource
+        ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine AnnounceSource InjectFault
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots IsServing ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
     }

@@ -124,8 +124,8 @@ pub use upgrades::{
 };
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
 pub use volumes::{
-    NodePaths, ReplicaStatus, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeRecovery,
-    VolumeReplica, VolumeSync, VolumeUser,
+    Fault, FaultKind, NodePaths, ReplicaStatus, Volume, VolumeAction, VolumeChange, VolumeLocation,
+    VolumeRecovery, VolumeReplica, VolumeSync, VolumeUser,
 };
 pub use webhooks::{
     DELIVERY_HEADER, Notification, Notifier, NotifierRequest, RegistryCredentials,

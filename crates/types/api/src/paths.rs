@@ -93,6 +93,7 @@ pub const NETWORK_CHECK: &str = "/v2/network-check";
 
 pub const VOLUME_SYNC: &str = "/v2/volume-sync/{*volume}";
 pub const VOLUME_EXPORT: &str = "/v2/volume-export/{*volume}";
+pub const VOLUME_FAULT: &str = "/v2/volume-fault/{*volume}";
 pub const VOLUME_IMPORT: &str = "/v2/volume-import/{*volume}";
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";

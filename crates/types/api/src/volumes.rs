@@ -161,6 +161,28 @@ pub struct VolumeChange {
     pub others: Vec<String>,
 }
 
+/// A fault that a failover drill injects into the primary of its volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Fault {
+    pub kind: FaultKind,
+    /// Epoch of the primary, so that a repeated request does not hit its successor.
+    pub copy: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum FaultKind {
+    /// The primary loses its disk image. The cluster replaces that copy.
+    Disk,
+    /// The primary's node loses contact with all other nodes for 30 s.
+    Isolation,
+}
+
+impl Fault {
+    pub const ISOLATION_SECONDS: u64 = 30;
+}
+
 /// The result of the last sync of project files to a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]

@@ -1,6 +1,7 @@
 //! Node administration: membership, joining, key rotation, draining, rebooting and recovery.
 
 pub mod admin;
+pub mod faults;
 pub mod firewall;
 pub mod joining;
 pub mod key_rotation;
@@ -36,6 +37,8 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<FetchKeys>();
     setup.peers.register::<ReadBoot>();
     setup.peers.register::<RebootMachine>();
+    setup.peers.register::<faults::InjectFault>();
+    setup.task("stale-isolation", faults::remove_stale_rules);
     setup.server_task("reboots", reboots::finish_reboots);
     setup.task("certificate-renewal", |app| {
         Arc::clone(app.extension::<Keyring>()).run_renewal_loop(app.node.views())

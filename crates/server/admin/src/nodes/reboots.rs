@@ -331,7 +331,7 @@ fn own_volumes(spec: &SpecView) -> Vec<VolumeId> {
 
 /// Lists what is wrong with the cluster, nodes first. A disk fault on `rebooted` does not count,
 /// because a reboot may be the remedy.
-fn reboot_blockers(view: &View, rebooted: NodeKey) -> Vec<String> {
+pub(super) fn reboot_blockers(view: &View, rebooted: NodeKey) -> Vec<String> {
     let mut problems = Vec::new();
     for (key, member) in &view.members {
         let state = match member.status {

@@ -23,7 +23,7 @@ use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_base::previews::{DATA_SCOPE, check_active};
 use conduct_base::route::Route;
-use conduct_model::previews::is_preview;
+use conduct_model::previews::{is_preview, is_temporary};
 use conduct_model::{Digest, RequestId, SortedSet, SpecId, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
@@ -176,7 +176,7 @@ pub async fn change(
             Err(ApiError::new(StatusCode::CONFLICT, code, reason))
         }
         Outcome::Failed { .. } | Outcome::Accepted => {
-            if is_removal && !is_preview(id.project.as_str()) {
+            if is_removal && !is_temporary(id.project.as_str()) {
                 app.send(Command::set(&name, &RemovedVolume { at: wall() })).await?;
             }
             Ok(Json(describe(&view, &id)))

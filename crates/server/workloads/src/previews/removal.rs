@@ -1,5 +1,5 @@
-//! Expires and removes previews. The first voter derives each step from the replicated state, so
-//! another node can continue at any point.
+//! Expires and removes previews and the projects of cluster tests. The first voter derives each step
+//! from the replicated state, so another node can continue at any point.
 //!
 //! A renewal succeeds only if a quorum stored it before the expiry, and a preview is marked only
 //! after a quorum read that started later than that. A successful renewal is therefore never missed.
@@ -18,47 +18,76 @@ use conduct_base::first_voter;
 use conduct_base::node::random_id;
 use conduct_base::previews::{Preview, PreviewRemoval, is_removing};
 use conduct_io::listener::proxy_protocol::AddressPair;
-use conduct_model::{ProjectName, SpecId, TimeSpan, VolumeId, WallTime, previews};
+use conduct_model::{
+    ProjectName, SortedMap, SortedSet, SpecId, TimeSpan, VolumeId, WallTime, previews,
+};
 use conduct_node::{Command, ReleaseKind, View, VolumeView};
 use conduct_storage::snapshots::status::is_reachable;
 use conduct_traffic::domains::ca::delete_certificates;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::projects::routes::down;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How far this node's clock may be ahead of the node that renews a preview.
 const CLOCK_SKEW_MAX: TimeSpan = TimeSpan::secs(60);
+/// How long a cluster test may take before its project counts as abandoned.
+const TEST_TIME_MAX: Duration = Duration::from_mins(30);
 const STEP_DELAY_MIN: Duration = Duration::from_millis(100);
 const STEP_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The data is deleted anyway, so a graceful shutdown is not worth waiting for.
 const STOP_TIMEOUT_SECONDS: u16 = 1;
 
 pub(super) async fn mark_expired(app: App) {
+    let mut tests = TestAges::default();
     loop {
         sleep(CHECK_INTERVAL).await;
-        if let Err(error) = mark_all(&app).await {
+        let abandoned =
+            tests.find_abandoned(test_projects(&app.node.latest_view()), Instant::now());
+        if let Err(error) = mark_all(&app, &abandoned).await {
             tracing::warn!("could not expire a preview: {}", error.text);
         }
     }
 }
 
-async fn mark_all(app: &App) -> Result<(), ApiError> {
+async fn mark_all(app: &App, abandoned: &[String]) -> Result<(), ApiError> {
     let now = wall();
     let view = app.node.latest_view();
-    if !view.is_first_voter() || find_expired(&view, now).is_empty() {
+    if !view.is_first_voter() || find_expired(&view, now, abandoned).is_empty() {
         return Ok(());
     }
     let view = current_view(app).await?;
-    for (project, created_at) in find_expired(&view, now) {
+    for (project, created_at) in find_expired(&view, now, abandoned) {
         let command = Command::set(&project, &PreviewRemoval { created_at });
         app.change(daemon_client(), "expire preview", &project, command).await?;
     }
     Ok(())
 }
 
-/// Returns the previews to mark for removal, each with its creation time.
-fn find_expired(view: &View, now: WallTime) -> Vec<(String, WallTime)> {
+/// Returns the projects of cluster tests that have a release, a spec or a volume.
+pub(super) fn test_projects(view: &View) -> SortedSet<String> {
+    let descriptors = view.specs.values().filter_map(|spec| spec.descriptor.as_ref());
+    let with_specs = descriptors.map(|descriptor| descriptor.project.name.clone());
+    let with_volumes = view.volumes.keys().map(|id| id.project.clone());
+    let all = view.objects.projects().into_iter().chain(with_specs).chain(with_volumes);
+    all.map(String::from).filter(|project| previews::is_test_project(project)).collect()
+}
+
+/// When this node first saw each test project. Not replicated: a restart only delays the removal.
+#[derive(Default)]
+struct TestAges(SortedMap<String, Instant>);
+
+impl TestAges {
+    fn find_abandoned(&mut self, projects: SortedSet<String>, now: Instant) -> Vec<String> {
+        self.0.retain(|project, _| projects.contains(project));
+        let is_abandoned =
+            |project: &String| now - *self.0.entry(project.clone()).or_insert(now) >= TEST_TIME_MAX;
+        projects.into_iter().filter(is_abandoned).collect()
+    }
+}
+
+/// Returns the projects to mark for removal, each with its creation time.
+fn find_expired(view: &View, now: WallTime, abandoned: &[String]) -> Vec<(String, WallTime)> {
     let cutoff = WallTime::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MAX.as_millis()));
     let expired =
         view.objects.iter::<Preview>().filter(|(_, preview)| preview.expires_at <= cutoff);
@@ -68,7 +97,9 @@ fn find_expired(view: &View, now: WallTime) -> Vec<(String, WallTime)> {
     });
     expired
         .map(|(project, preview)| (project.to_owned(), preview.created_at))
-        .chain(orphans.map(|project| (project, WallTime::default())))
+        .chain(
+            orphans.chain(abandoned.iter().cloned()).map(|project| (project, WallTime::default())),
+        )
         .filter(|(project, _)| !is_removing(view, project))
         .collect()
 }
@@ -79,11 +110,11 @@ pub(super) async fn remove_marked(app: App) {
 }
 
 async fn remove(app: App, name: String) {
-    if !previews::is_preview(&name) {
+    if !previews::is_temporary(&name) {
         return;
     }
     let Ok(project) = name.parse::<ProjectName>() else { return };
-    let started_at = tokio::time::Instant::now();
+    let started_at = Instant::now();
     loop {
         match Box::pin(advance(&app, &project)).await {
             Ok(true) => return,
@@ -219,5 +250,25 @@ fn daemon_client() -> Client {
             by: NAME.to_owned(),
             ..Author::anonymous("local", "preview removal", request)
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_project_is_abandoned_half_an_hour_after_it_appeared() {
+        let mut ages = TestAges::default();
+        let start = Instant::now();
+        let mut abandoned = |minute: u64, projects: &[&str]| {
+            let projects = projects.iter().map(|project| (*project).to_owned()).collect();
+            ages.find_abandoned(projects, start + Duration::from_mins(minute))
+        };
+
+        assert!(abandoned(0, &["old"]).is_empty());
+        assert!(abandoned(29, &["old", "new"]).is_empty());
+        assert_eq!(abandoned(30, &["old", "new"]), ["old"]);
+        assert_eq!(abandoned(59, &["new"]), ["new"]);
     }
 }

@@ -24,6 +24,7 @@ use conduct_storage::snapshots::status::{is_reachable, newest};
 use conduct_traffic::domains::routes::{domain_url, plain_domain_url};
 
 use crate::previews::isolation::choose_domain;
+use crate::previews::removal::test_projects;
 
 const TTL_DEFAULT: TimeSpan = TimeSpan::secs(7 * 24 * 3_600);
 const TTL_MIN: TimeSpan = TimeSpan::secs(60);
@@ -47,7 +48,8 @@ pub fn routes() -> Vec<Route> {
             Role::Deploy,
             paths::PREVIEW,
             remove,
-            "Starts removing a preview with all its data. Repeat the request until it returns 404.",
+            "Starts removing a preview, or the project of a cluster test, with all its data. Repeat \
+             the request until it returns 404.",
         )
         .error(404, "The preview does not exist"),
         Route::post(
@@ -165,13 +167,19 @@ async fn remove(
     client: Client,
     Path(project): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
-    authorize(&client, &project)?;
+    if previews::is_test_project(&project) {
+        client.check_project(&project)?;
+    } else {
+        authorize(&client, &project)?;
+    }
     let view = current_view(&app).await?;
     if is_removing(&view, &project) {
         return Ok(Json(Done { request_id: client.request.to_string() }));
     }
-    let Some(Preview { created_at, .. }) = view.objects.get::<Preview>(&project) else {
-        return Err(ApiError::not_found(format!("there is no preview {project}")));
+    let created_at = match view.objects.get::<Preview>(&project) {
+        Some(preview) => preview.created_at,
+        None if test_projects(&view).contains(&project) => WallTime::default(),
+        None => return Err(ApiError::not_found(format!("there is no preview {project}"))),
     };
     let command = Command::set(&project, &PreviewRemoval { created_at });
     change(&app, client, "remove preview", &project, command).await

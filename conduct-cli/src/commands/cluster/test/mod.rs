@@ -1,24 +1,30 @@
 //! `conduct cluster test`: tests the cluster by deploying a temporary project.
 
+mod drill;
+
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::Duration;
 
-use conduct_api::{Bundle, ExecOptions, NetworkLink, ReleaseState, SessionAction};
+use conduct_api::{
+    Bundle, ExecOptions, Fault, FaultKind, NetworkLink, ReleaseState, SessionAction,
+};
 use conduct_client::Client;
+use conduct_model::previews::test_project_name;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::drill::Drill;
 use crate::commands::node::check;
 use crate::commands::tree::parse_args;
-use crate::commands::{down, rollback, up};
+use crate::commands::{rollback, up};
 use crate::errors::Error;
 use crate::instance::relay_session;
 use crate::job::shutdown_signal;
 use crate::retry::retry;
 use crate::session::{Format, Session};
-use crate::{Exit, Failure, OrFail as _, Table, format_seconds, pluralize};
+use crate::{Exit, Failure, OrFail as _, Table, format_seconds, pluralize, previews};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait before cleaning up after a failed test step, because the step's in-flight
@@ -61,12 +67,23 @@ components.main {
 /// are not affected, and the test project is removed even after a failure or Ctrl-C. On nodes that
 /// do not isolate instances, killing one requires the admin role.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct cluster test --image busybox")]
+#[command(after_help = "Example: conduct cluster test --failover")]
 pub(crate) struct Args {
-    /// Test with containers of this image, which must provide sh, sleep and test [default: plain
+    /// Test with containers of this image, which must provide sh and basic utilities [default: plain
     /// processes]
     #[arg(long, value_name = "IMAGE", value_parser = parse_image_name)]
     image: Option<String>,
+    /// Run a failover drill instead: write to a replicated volume, detach the disk of its primary,
+    /// and report the outage, lost writes and commit latency. Requires the admin role
+    #[arg(long)]
+    failover: bool,
+    /// In the drill, partition the primary's whole node for 30 s instead. This interrupts all
+    /// services on that node
+    #[arg(long, requires = "failover")]
+    isolate_node: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long, requires = "isolate_node")]
+    yes: bool,
     /// Timeout for each step, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     wait_timeout: u32,
@@ -85,6 +102,7 @@ enum Step {
     Rollback,
     HealthCheck,
     Paths,
+    Drill(drill::Step),
     Removal,
 }
 
@@ -99,6 +117,15 @@ const STEPS: [(Step, &str, &str); 7] = [
     (Step::Removal, "removal", "removing the project"),
 ];
 
+const DRILL_STEPS: [(Step, &str, &str); 6] = [
+    (Step::Drill(drill::Step::Start), "start", "starting an instance with a replicated volume"),
+    (Step::Drill(drill::Step::Latency), "latency", "measuring the commit latency"),
+    (Step::Drill(drill::Step::Failover), "failover", "cutting off the primary during writes"),
+    (Step::Drill(drill::Step::Writes), "writes", "checking every acknowledged write"),
+    (Step::Drill(drill::Step::Recovery), "recovery", "waiting for a new replica"),
+    (Step::Removal, "removal", "removing the project"),
+];
+
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     // Fail early: without a quorum, the test project could not be cleaned up either.
     if let Err(error) = session.client()?.ready().await {
@@ -106,15 +133,27 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Err(session.explain(error).hint(hint).into());
     }
 
-    let project = format!("cluster-test-{:08x}", RandomState::new().hash_one(()) as u32);
+    if args.isolate_node {
+        let loss = format!(
+            "This partitions one node of the cluster {} for {} s. All services on it fail over or \
+             become unavailable.",
+            session.cluster()?.name,
+            Fault::ISOLATION_SECONDS
+        );
+        session.confirm(args.yes, &loss)?;
+    }
+
+    let project = test_project_name(RandomState::new().hash_one(()));
     session.output.note(format_args!("Testing with the project {project}."));
     let (first, untested, links) = Default::default();
-    let mut test = ClusterTest { args, project, first, untested, links };
+    let fault = if args.isolate_node { FaultKind::Isolation } else { FaultKind::Disk };
+    let drill = Drill::new(&project, fault);
+    let mut test = ClusterTest { args, project, first, untested, links, drill };
 
     let mut table = Table::new(&["STEP", "RESULT", ">TIME", "DETAIL"]);
     let mut steps = Vec::new();
     let mut failures = Vec::new();
-    for (step, name, activity) in STEPS {
+    for &(step, name, activity) in if args.failover { &DRILL_STEPS[..] } else { &STEPS } {
         let mut result = "skipped";
         let mut elapsed = None;
         let mut detail = String::new();
@@ -154,6 +193,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "steps": steps,
         "untestedNodes": test.untested,
         "links": test.links,
+        "failover": args.failover.then_some(&test.drill.report),
     });
 
     let shown = session.report(&text, &document);
@@ -170,6 +210,7 @@ struct ClusterTest<'a> {
     /// Addresses of the nodes that did not run a test instance.
     untested: Vec<String>,
     links: Vec<NetworkLink>,
+    drill: Drill,
 }
 
 impl ClusterTest<'_> {
@@ -257,14 +298,23 @@ impl ClusterTest<'_> {
             }
             Step::HealthCheck => self.apply_broken(&client, session).await,
             Step::Paths => self.check_paths(&client).await,
-            Step::Removal => self.remove(&client, session).await,
+            Step::Drill(step) => {
+                if step == drill::Step::Start {
+                    self.apply("1", session).await?;
+                }
+                self.drill.run_step(step, &client).await
+            }
+            Step::Removal => {
+                previews::remove(&self.project, session).await?;
+                Ok("the project was removed".to_owned())
+            }
         }
     }
 
     async fn apply(&self, release: &str, session: &mut Session<'_>) -> Result<(), Error> {
         const FAILED: &str = "could not write the project to a temporary directory";
         let dir = tempfile::tempdir().or_fail(Exit::Failed, FAILED)?;
-        let compose = compose_file(self.args.image.as_deref(), release);
+        let compose = compose_file(self.args, release);
         write_project(dir.path(), &compose).or_fail(Exit::Failed, FAILED)?;
 
         let file = format!("--file={}", dir.path().display());
@@ -381,25 +431,6 @@ impl ClusterTest<'_> {
         Ok(format!("{direct} direct, {relayed} relayed; round trips up to {millis:.1} ms"))
     }
 
-    async fn remove(&self, client: &Client, session: &mut Session<'_>) -> Result<String, Error> {
-        loop {
-            Box::pin(down::run(&parse_args(&["--purge", "--yes"])?, session)).await?;
-            // `down` misses releases that were uploaded but never deployed.
-            let leftovers = self.releases(client).await?;
-            if leftovers.is_empty() {
-                return Ok("the project was removed".to_owned());
-            }
-            for release in &leftovers {
-                match retry(|| client.unload_spec(&release.bundle_id)).await {
-                    Err(error) if !matches!(error.status(), Some(404 | 409)) => {
-                        return Err(error.into());
-                    }
-                    _ => sleep(POLL_INTERVAL).await,
-                }
-            }
-        }
-    }
-
     /// Adds the cluster's diagnostics and troubleshooting hints to the error of a failed test step.
     async fn add_diagnostics(
         &self,
@@ -412,12 +443,7 @@ impl ClusterTest<'_> {
         failure.hints.retain(|hint| !hint.contains(project.as_str()));
 
         if step == Step::Removal {
-            // The hint must name the test project, not the user's `--project`.
-            let user_project = session.options.project.replace(project.clone());
-            let down = session.command("down --purge");
-            session.options.project = user_project;
-            return failure
-                .hint(format_args!("The test project may still exist. Remove it: {down}"));
+            return failure.hint(format_args!("The cluster removes {project} within 30 minutes."));
         }
 
         if !matches!(failure.exit, Exit::Failed | Exit::Timeout) {
@@ -494,7 +520,7 @@ fn step_error(message: impl std::fmt::Display) -> Error {
     Failure::new(Exit::Failed, message).into()
 }
 
-fn compose_file(image: Option<&str>, release: &str) -> Value {
+fn compose_file(args: &Args, release: &str) -> Value {
     let mut start = json!({"type": "command", "command": ["test", "-s", "pid"]});
     start["interval"] = json!("100ms");
     if release == BROKEN {
@@ -513,7 +539,7 @@ fn compose_file(image: Option<&str>, release: &str) -> Value {
         },
     });
 
-    match image {
+    match &args.image {
         Some(image) => {
             service["image"] = json!(image);
             service["entrypoint"] = json!(["sh", "-c"]);
@@ -522,7 +548,17 @@ fn compose_file(image: Option<&str>, release: &str) -> Value {
         }
         None => service["x-conduct"]["bundle"] = json!("./bundle"),
     }
-    json!({"services": {"probe": service}})
+
+    let mut volumes = json!({});
+    if args.failover {
+        service["deploy"]["mode"] = json!("replicated");
+        service["volumes"] = json!([format!("{}:/data", drill::VOLUME)]);
+        // Like a database in a Compose file, and unlike a bundle, it does not wait for a lease.
+        service["x-conduct"]["conf"]["on-quarantine"] = json!("auto");
+        volumes[drill::VOLUME] =
+            json!({"x-conduct": {"copies": 2, "size": "64 MiB", "snapshots": false}});
+    }
+    json!({"services": {"probe": service}, "volumes": volumes})
 }
 
 fn write_project(dir: &Path, compose: &Value) -> std::io::Result<()> {
