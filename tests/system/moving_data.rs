@@ -252,6 +252,11 @@ services:
 volumes: {data: , uploads: }
 ";
 
+/// Shell script that lets user 33 read the files that are created in the current directory from now on.
+const ADD_DEFAULT_ACL: &str = r#"python3 -c 'import os, struct
+entries = [(1, 7, -1), (2, 4, 33), (4, 5, -1), (16, 5, -1), (32, 5, -1)]
+os.setxattr(".", "system.posix_acl_default", struct.pack("<I" + "HHi" * 5, 2, *sum(entries, ())))'"#;
+
 /// Starts the services of [`ON_DOCKER`] as Docker Compose would, and returns the uploads directory.
 fn start_on_docker(engine: &Engine) -> PathBuf {
     let services = [
@@ -311,6 +316,7 @@ fn a_project_moves_from_docker_without_losing_a_write() {
     let files =
         "mkdir many moves; (cd many; seq 2000 | xargs touch); cd moves; touch '\"a\\b -> c?'";
     shell(&uploads, &format!("{files}; {FILL}"));
+    shell(&uploads.join("many"), ADD_DEFAULT_ACL);
     let running = || engine.run(&["ps", "--quiet"]).ok().lines().count();
 
     let empty = project.run("up web");

@@ -61,7 +61,7 @@ fn run_new_bundles(cluster: &Cluster, stage: &str) {
 
 #[test]
 #[ignore = "it needs the two builds of cargo xtask test-versions"]
-fn new_feature_requires_all_nodes_upgraded_and_its_instances_survive_a_downgrade() {
+fn new_feature_requires_all_nodes_upgraded_and_prevents_a_downgrade() {
     if !images::available() || !have("runc", "runc") {
         return;
     }
@@ -98,19 +98,19 @@ fn new_feature_requires_all_nodes_upgraded_and_its_instances_survive_a_downgrade
     cluster.wait_running(0, &web, 3);
     let web_instances = cluster[0].instances(&web).unwrap();
 
-    upgrade(&cluster[0], &ip(2), &old).ok();
-    wait_for_patched(&cluster, 2);
-    eventually("the old node leaves the project to others", || {
-        holds(cluster[2].log().contains("cannot read all records of later"), "no such line")
-    });
-    fs::write(&file, PROJECT.replace("100000", "200000")).unwrap();
-    apply().failed(5, &too_old);
+    upgrade(&cluster[0], &ip(2), &old).failed(1, "use features of a newer version: later");
+    wait_for_patched(&cluster, 3);
+    cluster[0].wait_instances(&web, &web_instances);
 
-    for node in [1, 0] {
+    run(&mut cluster[0].conduct(&["down", "--project", "later", "--purge"])).ok();
+    eventually("the project's records are gone", || {
+        let bundles = cluster[2].bundles()?;
+        holds(!bundles.contains(&web), bundles)
+    });
+    for node in [2, 1, 0] {
         upgrade(&cluster[0], &ip(node), &old).ok();
     }
     wait_for_patched(&cluster, 0);
     run_new_bundles(&cluster, "back");
     cluster[0].wait_instances(&app, &app_instances);
-    cluster[0].wait_instances(&web, &web_instances);
 }

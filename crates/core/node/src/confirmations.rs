@@ -486,7 +486,9 @@ impl Confirmation {
         archive_holders: &SortedSet<NodeKey>,
         voter_set: &VoterSet<'_>,
     ) -> bool {
-        let disks = voter_set.not_down.min(2);
+        // A voter that cannot write is as little help as one that is down.
+        let failing = self.disk_failures.difference(confirmed).count() as u32;
+        let disks = voter_set.not_down.saturating_sub(failing).clamp(1, 2);
         let has_archives = self.archives.is_empty() || archive_holders.len() as u32 >= disks;
         has_archives && confirmed.len() as u32 >= disks && (voter_set.is_quorum)(confirmed)
     }

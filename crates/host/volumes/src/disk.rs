@@ -195,6 +195,17 @@ pub fn change_owner(dir: &Path, user: u32, group: u32) -> io::Result<()> {
     walk(dir, |path, _| lchown(path, Some(user), Some(group)))
 }
 
+/// Removes the user attributes and ACLs of all directories in a tree. The tree must not be visible
+/// to a workload.
+pub fn clear_directory_xattrs(dir: &Path) -> io::Result<()> {
+    walk(
+        dir,
+        |path, file| {
+            if file.is_dir() { crate::xattrs::replace(path, Vec::new(), Some) } else { Ok(()) }
+        },
+    )
+}
+
 /// Recursively remaps the user and group IDs in a directory with `map_id`. The directory must not
 /// be visible to a workload.
 pub fn map_owners(dir: &Path, map_id: impl Fn(u32) -> Option<u32>) -> io::Result<()> {

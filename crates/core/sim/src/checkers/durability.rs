@@ -47,6 +47,8 @@ struct AcknowledgedIsDurable {
     /// Specs that were unloaded because an operator removed their project, each with the time of
     /// its first unload.
     taken_down: SortedMap<SpecId, SimTime>,
+    /// When each node's disk last stopped failing, or `None` while it is failing.
+    disk_recoveries: SortedMap<usize, Option<SimTime>>,
 }
 
 /// Maximum time for a newly loaded spec to become known to all nodes on a healthy network.
@@ -64,6 +66,13 @@ impl Checker for AcknowledgedIsDurable {
             && is_taken_down(&world.history, spec)
         {
             self.taken_down.entry(spec).or_insert(world.now);
+        }
+        if let Fact::Published(event) = fact {
+            match event.kind {
+                EventKind::DiskFailing => _ = self.disk_recoveries.insert(node, None),
+                EventKind::DiskRecovered => _ = self.disk_recoveries.insert(node, Some(world.now)),
+                _ => {}
+            }
         }
 
         let Fact::Responded(id, Reply::Acknowledged { .. }) = fact else {
@@ -103,7 +112,10 @@ impl Checker for AcknowledgedIsDurable {
         let has_second_voter = peers.any(|other| {
             let is_up = other != node && world.machines[other].is_up();
             let is_voter = voters.contains(&world.machines[other].key());
-            is_up && is_voter && !world.views.of(other).quarantined
+            let could_write = self.disk_recoveries.get(&other).is_none_or(|recovered_at| {
+                recovered_at.is_some_and(|at| at < operation.started_at)
+            });
+            is_up && is_voter && could_write && !world.views.of(other).quarantined
         });
         if !has_second_voter {
             return None;

@@ -29,6 +29,24 @@ fn nodes_with_failing_disks_acknowledge_nothing() {
 }
 
 #[test]
+fn two_nodes_accept_changes_while_the_disk_of_the_second_is_failing() {
+    for is_stalled in [false, true] {
+        let mut sim = Sim::with_seed(4).nodes(2).start();
+        let web = sim.load(new_spec("web"));
+        let first = usize::from(sim.machines[1].config.key < sim.machines[0].config.key);
+        let fault =
+            if is_stalled { DiskFault::Stalled(sim.now + mins(5)) } else { DiskFault::Full };
+        sim.set_disk_fault(1 - first, fault);
+
+        sim.ok(first, web, Request::Scale(0));
+        sim.ok(first, web, Request::Scale(1));
+        sim.until(secs(30), "an instance on the first node", |world| {
+            world.running_of(web).any(|(_, instance)| instance.node == first)
+        });
+    }
+}
+
+#[test]
 fn stalled_disk_delays_commands_but_not_heartbeats() {
     let mut sim = Sim::with_seed(6).start();
     let web = sim.load(new_spec("web"));

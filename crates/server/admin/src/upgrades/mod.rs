@@ -57,6 +57,9 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<ReadVersion>();
     setup.peers.register_stream::<StartUpgrade>();
     setup.peers.register_stream::<AwaitRestart>();
+    if is_trial_run() {
+        setup.task("downgrade-check", trial::check_downgrade);
+    }
     Ok(())
 }
 

@@ -18,13 +18,15 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_api::{Upgrade, UpgradeState, paths};
+use conduct_api::{BinaryInfo, Upgrade, UpgradeState, paths};
+use conduct_base::app::App;
 use conduct_base::log;
 use conduct_base::process::{Signals, notify_service_manager};
 use conduct_base::settings::Settings;
 use conduct_base::sockets::{SOCKETS_VARIABLE, get_from_daemon};
 use conduct_base::state_dir::daemon_pid;
 use conduct_client::file_digest;
+use conduct_model::ProjectName;
 use conduct_runtime::listed_children;
 use nix::fcntl::Flock;
 use nix::sys::signal::{Signal, kill};
@@ -36,6 +38,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::files::{CURRENT_EXE, UpgradeDir, install, is_running, linked_state_dir};
 use super::keeper::LeaseKeeper;
+use super::versions;
 
 /// Environment variable that passes the upgrade state (a [`Handover`]) across `exec` as JSON.
 /// Normally the same daemon version writes and reads it. When rolling back after a crash, the new
@@ -143,6 +146,29 @@ impl Handover {
 
 pub(super) fn is_trial_run() -> bool {
     std::env::var_os(TRIAL_VARIABLE).is_some()
+}
+
+/// Ends the trial run of a binary that cannot read all projects, unless it is a newer version and
+/// therefore no worse than its predecessor. With such a binary on every voter, the affected projects
+/// would not recover from failures.
+pub(super) async fn check_downgrade(app: App) {
+    let history = UpgradeDir::new(&app.settings.state_dir).history().unwrap_or_default();
+    let version = |binary: &BinaryInfo| versions::parse(&binary.version).ok();
+    let may_be_older =
+        |last: &Upgrade| last.to != last.from && version(&last.to) <= version(&last.from);
+    if !history.last.as_ref().is_some_and(may_be_older) {
+        return;
+    }
+
+    let mut views = app.node.views();
+    let Ok(view) = views.wait_for(|view| !view.projects_on_hold.is_empty()).await else { return };
+    let projects = Vec::from_iter(view.projects_on_hold.iter().map(ProjectName::as_str)).join(", ");
+    report_error(&anyhow::anyhow!(
+        "these projects or their history use features of a newer version: {projects}\n\
+         deploy them without those features, after conduct down --purge"
+    ));
+    log::flush();
+    std::process::exit(1);
 }
 
 /// Returns the last upgrade if it is unfinished and no process is working on it.

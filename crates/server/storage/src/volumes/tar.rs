@@ -3,7 +3,7 @@
 //!
 //! An import is a restore whose data comes from a client, so it is just as atomic. The client sends
 //! each archive as `Data` frames and an empty one, and the node responds with `Exit(0)`. Later
-//! archives can be incremental. The client's `Exit(0)` completes the copy. Anything else discards it.
+//! archives are incremental. The client's `Exit(0)` completes the copy. Anything else discards it.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -30,6 +30,7 @@ use conduct_model::runtime::ComponentKind;
 use conduct_model::{NodeKey, SortedMap, SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{OperationKind, VolumeView};
+use conduct_volumes::disk::clear_directory_xattrs;
 use conduct_volumes::grow_for;
 use conduct_volumes::ids::{container_ids, process_user};
 use memchr::memmem;
@@ -187,6 +188,11 @@ pub async fn import_into(app: &App, copy: &VolumeCopy, dir: &Path) -> anyhow::Re
         let args = ["--extract", "--incremental", "--ignore-zeros", "--same-permissions", owners];
 
         while let Some(first) = input.next_data().await? {
+            // An incremental archive lists every directory. tar only adds attributes, and a new file
+            // would inherit a default ACL that its original lacks.
+            let top = dir.to_owned();
+            blocking(move || clear_directory_xattrs(&top)).await?;
+
             let tar = spawn_tar(app, dir, user_ids, &args)?;
             finish_tar(tar, &output, async |tar| {
                 extract(first, &mut input, &output, tar, dir).await
