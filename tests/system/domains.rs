@@ -97,6 +97,13 @@ fn dns_records_follow_the_nodes_and_never_become_empty() {
     conduct(&cluster, &enable).ok();
     wait_for("0 1 2");
 
+    conduct(&cluster, enable.rsplit_once(' ').unwrap().0).ok();
+    wait_for("0 1");
+    conduct(&cluster, "domain failover shop.example.com --off").ok();
+    conduct(&cluster, "domain failover shop.example.com --off").failed(3, "has no DNS failover");
+    conduct(&cluster, &enable).ok();
+    assert!(conduct(&cluster, "domain failover").ok().contains("192.0.2.2"));
+
     // One of them makes the updates.
     for (node, others) in [(0, "1 2"), (1, "0 2"), (2, "0 1")] {
         let killed_at = Instant::now();

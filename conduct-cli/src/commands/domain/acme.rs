@@ -79,14 +79,8 @@ fn parse_dns_server(text: &str) -> Result<SocketAddr, &'static str> {
 pub(super) async fn run(args: &Args, session: &mut Session<'_>) -> Result<(), Error> {
     let client = session.client()?;
     let current: AcmeSettings = client.get(paths::ACME).await?;
-    let desired = merge_settings(
-        args,
-        if args.reset {
-            AcmeSettings { failover: current.failover.clone(), ..AcmeSettings::default() }
-        } else {
-            current.clone()
-        },
-    )?;
+    let desired =
+        merge_settings(args, if args.reset { AcmeSettings::default() } else { current.clone() })?;
     let settings = if desired == current {
         current
     } else {
@@ -136,7 +130,6 @@ fn merge_settings(args: &Args, before: AcmeSettings) -> Result<AcmeSettings, Fai
         skips_check: args.skip_check.unwrap_or(before.skips_check),
         dns,
         dns_wait_ms: args.dns_wait.map(|seconds| u64::from(seconds) * 1000).or(before.dns_wait_ms),
-        failover: before.failover,
     })
 }
 
@@ -210,11 +203,7 @@ fn render_settings(settings: &AcmeSettings) -> String {
         ("DNS wait", settings.dns_wait_ms.map(|millis| format!("{} s", millis / 1000))),
     ];
 
-    let failover = settings.failover.iter().map(|(name, addresses)| {
-        let addresses = Vec::from_iter(addresses.keys().map(IpAddr::to_string));
-        ("Failover", Some(format!("{name}: {}", addresses.join(", "))))
-    });
     let line =
         |(name, value): (_, Option<String>)| Some(format!("{name:9}  {}\n", sanitize(&value?)));
-    rows.into_iter().chain(failover).filter_map(line).collect()
+    rows.into_iter().filter_map(line).collect()
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conduct_api::{
-    AcmeSettings, CertificateSource, CustomCertificate, Domain, DomainCa, Done, paths,
+    CertificateSource, CustomCertificate, DnsFailover, Domain, DomainCa, Done, paths,
 };
 use conduct_model::AccessRole;
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::retry::retry;
 use crate::session::Session;
-use crate::{Exit, Failure, Table, sanitize, times};
+use crate::{Exit, Table, sanitize, times};
 
 /// How long to wait for certificates to be issued. Most take a few seconds; a DNS-01 challenge can
 /// take minutes and continues in the background.
@@ -74,13 +74,14 @@ enum Action {
     ///
     /// Uses the DNS server or the hook that you have set with conduct domain acme.
     Failover {
-        /// Domain name
-        name: String,
+        /// Domain name [default: list the domains that have failover]
+        #[arg(requires = "change")]
+        name: Option<String>,
         /// A node's address, and its public address if that differs
-        #[arg(value_name = "NODE[=PUBLIC]", value_parser = parse_record, required_unless_present = "off")]
+        #[arg(value_name = "NODE[=PUBLIC]", value_parser = parse_record, group = "change")]
         records: Vec<(IpAddr, IpAddr)>,
         /// Stop changing the records
-        #[arg(long, conflicts_with = "records")]
+        #[arg(long, group = "change", requires = "name")]
         off: bool,
     },
     /// Share the TLS private keys of all domains with an agent, so that its ingress can serve those
@@ -129,19 +130,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&lines.collect::<String>(), &json!(root))?;
         }
         Action::Acme(args) => acme::run(args, session).await?,
-        Action::Failover { name, records, off } => {
-            let mut settings: AcmeSettings = client.get(paths::ACME).await?;
-            let name = &name.to_ascii_lowercase();
-            if !off {
-                settings.failover.insert(name.clone(), records.iter().copied().collect());
-            } else if settings.failover.remove(name).is_none() {
-                return Err(
-                    Failure::new(Exit::NotFound, format!("{name} has no DNS failover")).into()
-                );
+        Action::Failover { name: None, .. } => {
+            let all: Vec<DnsFailover> = client.get(paths::DNS_FAILOVERS).await?;
+            let mut table = Table::new(&["DOMAIN", "NODE", "PUBLIC ADDRESS"]);
+            for DnsFailover { name, addresses } in &all {
+                for (public, node) in addresses {
+                    table.row([name.clone(), node.to_string(), public.to_string()]);
+                }
             }
-            session.request_checked(client.replace(paths::ACME, &settings)).await?;
-            let state = if *off { "no longer follow" } else { "follow" };
-            session.report_done(name, format_args!("The records of {name} {state} the nodes."))?;
+            session.show(&table.text(), &json!(all))?;
+        }
+        Action::Failover { name: Some(name), off: true, .. } => {
+            session.request(client.delete(paths::DNS_FAILOVER, name)).await?;
+            session.report_done(name, format_args!("DNS failover is disabled for {name}."))?;
+        }
+        Action::Failover { name: Some(name), records, .. } => {
+            let body =
+                DnsFailover { name: name.clone(), addresses: records.iter().copied().collect() };
+            let _: Done =
+                session.request_checked(client.put(paths::DNS_FAILOVER, name, &body)).await?;
+            session.report_done(name, format_args!("DNS failover is enabled for {name}."))?;
         }
         Action::AllowAgent { node } => {
             let _: Done = session.request(client.put(paths::DOMAIN_AGENT, node, &())).await?;

@@ -41,7 +41,7 @@ enum Action {
         /// {{event}}, {{time}} and {{id}}
         #[arg(long, value_name = "TEMPLATE", conflicts_with = "to")]
         body: Option<String>,
-        /// Send only a request every minute, so that an outside monitor notices a total outage
+        /// Send only a request every minute, so that an external monitor notices a total outage
         #[arg(long, conflicts_with = "to")]
         heartbeat: bool,
     },

@@ -486,7 +486,7 @@ impl Confirmation {
         archive_holders: &SortedSet<NodeKey>,
         voter_set: &VoterSet<'_>,
     ) -> bool {
-        // A voter that cannot write is as little help as one that is down.
+        // A voter that cannot write counts as down.
         let failing = self.disk_failures.difference(confirmed).count() as u32;
         let disks = voter_set.not_down.saturating_sub(failing).clamp(1, 2);
         let has_archives = self.archives.is_empty() || archive_holders.len() as u32 >= disks;

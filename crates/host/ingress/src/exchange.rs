@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
@@ -733,6 +733,7 @@ impl<'a> Exchange<'a> {
             start_request(&mut connection.transport, request, path, options, has_body)?;
         let is_upload_done = AtomicBool::new(false);
         let is_sent = AtomicBool::new(false);
+        let uploaded_at = OnceLock::new();
 
         let upload = async {
             let mut pump = Pump::new(timeout_or(limits.content_idle_max));
@@ -752,6 +753,9 @@ impl<'a> Exchange<'a> {
                 Err(BodyError::TooLarge) => return BODY_TOO_LARGE.into(),
             }
             is_upload_done.store(true, Ordering::Relaxed);
+            if has_body {
+                uploaded_at.get_or_init(Instant::now);
+            }
             body.closed().await;
             EarlyExit::Aborted
         };
@@ -785,7 +789,10 @@ impl<'a> Exchange<'a> {
 
             instance.record_success();
             let latency = started_at.elapsed();
-            instance.record_request(record.choice, response.status >= 500, latency);
+            // A slow upload must not count against the instance.
+            let own_latency =
+                if has_body { uploaded_at.get().map_or_default(Instant::elapsed) } else { latency };
+            instance.record_request(record.choice, response.status >= 500, own_latency);
             target.instances.responsiveness.record_response(latency);
             if let Some(attempt) = attempt.as_mut() {
                 attempt.record_response(response.status >= 500);

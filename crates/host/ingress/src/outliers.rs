@@ -13,7 +13,7 @@ use conduct_model::{Backoff, Ejection};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// An instance is suspect once half of this many recent requests were bad.
+/// An instance may be ejected once half of this many recent requests were bad.
 const RECENT: u32 = 16;
 /// A peer is clearly better if it has had this many times fewer bad requests among its last 64.
 const MARGIN: u32 = 4;
@@ -26,6 +26,9 @@ const WARM_UP: Duration = Duration::from_secs(30);
 const TRIAL_BACKOFF: Backoff = Backoff::secs(4, 32);
 /// Number of consecutive good trial requests that end an ejection.
 const TRIALS: u32 = 8;
+/// An ejection expires this long after the last bad request, so that an instance without traffic is
+/// not replaced for old errors. Longer than the backoff, and shorter than the replacement delay.
+const EJECTION_TTL: Duration = Duration::from_secs(40);
 
 /// The requests that one ingress has sent to one instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -68,6 +71,7 @@ struct History {
     slow_after: Option<Duration>,
     first_request_at: Option<Instant>,
     is_warm: bool,
+    last_bad_at: Option<Instant>,
     probation: Option<Probation>,
 }
 
@@ -91,6 +95,9 @@ impl History {
         let is_slow = self.slow_after.is_some_and(|limit| latency > limit + network);
         self.errors = self.errors << 1 | u64::from(is_error);
         self.slow = self.slow << 1 | u64::from(is_slow);
+        if is_error || is_slow {
+            self.last_bad_at = Some(now);
+        }
         self.requests = self.requests.saturating_add(1);
         let weight = self.requests.min(RECENT);
         self.mean_latency = (self.mean_latency * (weight - 1) + latency) / weight;
@@ -100,7 +107,7 @@ impl History {
     }
 
     /// Returns what is wrong with the latest request and half of the recent ones, if anything.
-    fn suspicion(&self) -> Option<Ejection> {
+    fn symptom(&self) -> Option<Ejection> {
         [Ejection::Errors, Ejection::Latency].into_iter().find(|&ejection| {
             let recent = self.bad(ejection) & ((1 << RECENT) - 1);
             recent & 1 == 1
@@ -117,7 +124,12 @@ impl History {
                 && (peer.bad(ejection) | peer.errors).count_ones() * MARGIN
                     <= self.bad(ejection).count_ones()
         };
-        !peers.is_empty() && peers.iter().filter(is_better).count() * 2 >= peers.len()
+        let better = peers.iter().filter(is_better).count();
+        match ejection {
+            Ejection::Errors => better > 0 && better * 2 >= peers.len(),
+            // Of two instances, the fast one may be the broken one.
+            Ejection::Latency => better * 2 > peers.len(),
+        }
     }
 }
 
@@ -154,7 +166,7 @@ impl Score {
                 }
                 TRIALS.. => self.release(&mut history),
             }
-        } else if let Some(ejection) = history.suspicion() {
+        } else if let Some(ejection) = history.symptom() {
             let own = *history;
             drop(history);
             if own.stands_out(ejection, &peers()) {
@@ -218,6 +230,10 @@ pub(crate) fn review(peers: &[Arc<Score>]) {
         history.slow_after = usual.map(|usual| *usual * SLOW_FACTOR + SLOW_MIN);
         if is_cleared {
             score.release(&mut history);
+        } else if history.last_bad_at.is_some_and(|at| at.elapsed() >= EJECTION_TTL) {
+            // The history stays, so that one more bad request ejects it again.
+            history.probation = None;
+            score.is_ejected.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -283,6 +299,23 @@ mod tests {
         let peers = scores(3);
         send(&peers, 100, |_, _| (false, FAST)).await;
         assert_eq!(send(&peers, 150, respond).await, 8);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_ejection_expires_without_traffic_and_returns_with_the_next_error() {
+        let peers = scores(3);
+        send(&peers, 50, |index, _| (index == 1, FAST)).await;
+        tokio::time::advance(EJECTION_TTL).await;
+        review(&peers);
+        assert_eq!(ejections(&peers), [None; 3]);
+        assert_eq!(send(&peers, 50, |index, _| (index == 1, FAST)).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_slower_of_two_replicas_is_not_ejected() {
+        let peers = scores(2);
+        send(&peers, 3_000, |index, _| (false, if index == 1 { FAST * 30 } else { FAST })).await;
+        assert_eq!(ejections(&peers), [None; 2]);
     }
 
     #[tokio::test(start_paused = true)]

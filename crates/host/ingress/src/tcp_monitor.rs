@@ -67,6 +67,8 @@ pub(crate) struct MonitoredStream {
     state: State,
     /// When the client started sending the request that is awaiting a response.
     requested_at: Option<Instant>,
+    /// When the client last sent a part of that request.
+    sent_at: Instant,
     has_client_closed: bool,
     /// The connection's first request, and a timer that detects whether the instance hangs. Only
     /// set while that request awaits a response.
@@ -81,6 +83,7 @@ impl MonitoredStream {
             target,
             state,
             requested_at: None,
+            sent_at: Instant::now(),
             has_client_closed: false,
             pending: None,
         }
@@ -91,7 +94,8 @@ impl MonitoredStream {
             return;
         }
 
-        let requested_at = *self.requested_at.get_or_insert_with(Instant::now);
+        self.sent_at = Instant::now();
+        let requested_at = *self.requested_at.get_or_insert(self.sent_at);
         match (self.state, &mut self.pending) {
             (State::Closed, _) => self.record_close(false),
             // The client is still sending, so restart the hang timer.
@@ -121,7 +125,7 @@ impl MonitoredStream {
         }
         if let Some(latency) = self.requested_at.take().map(|at| at.elapsed()) {
             self.target.responsiveness.record_response(latency);
-            self.target.instance.record_request(choice, is_error, latency);
+            self.target.instance.record_request(choice, is_error, self.sent_at.elapsed());
         }
     }
 
@@ -144,7 +148,15 @@ impl MonitoredStream {
             // The client aborted the request.
             (true, true) => drop(attempt),
             (true, false) => attempt.record_no_response(false),
-            (false, usually_responds) => attempt.record_no_response(is_reset || usually_responds),
+            (false, usually_responds) => {
+                let is_error = is_reset || usually_responds;
+                attempt.record_no_response(is_error);
+                self.target.instance.record_request(
+                    Choice::Balanced,
+                    is_error,
+                    self.sent_at.elapsed(),
+                );
+            }
         }
     }
 

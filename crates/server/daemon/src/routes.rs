@@ -73,7 +73,8 @@ fn sections() -> Vec<Section> {
         section(
             "Domains and floating IPs",
             Port::Control,
-            [domains::routes::routes(), floating_ips::routes()].concat(),
+            [domains::routes::routes(), domains::failover::routes(), floating_ips::routes()]
+                .concat(),
         ),
         section("Networks", Port::Control, services::network_routes::routes()),
         section("Schedules", Port::Control, automation::schedules::routes()),

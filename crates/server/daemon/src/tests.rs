@@ -57,7 +57,7 @@ use conduct_storage::volumes::routes::ReceiveVolume;
 use conduct_storage::volumes::tar::{ExportVolume, ImportVolume};
 use conduct_traffic::domains::acme::{PendingOrder, StoredAccount};
 use conduct_traffic::domains::ca::InternalCa;
-use conduct_traffic::domains::failover::IsServing;
+use conduct_traffic::domains::failover::{DomainAddresses, IsServing};
 use conduct_traffic::domains::issuance::{IssuanceProblem, PreviewCertificates};
 use conduct_traffic::domains::store::{Certificate, CertificatesRequest, DomainAgent, Thumbprint};
 use conduct_traffic::floating_ips::FloatingIpStatusRequest;
@@ -107,7 +107,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
         ($($object:ident)*) => { $(golden.add::<$object>($object::KIND);)* };
     }
     objects! {
-        Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
+        Admission AlertLog DomainAddresses DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
         Notifier NotifierStatus IssuanceProblem PreviewCertificates PushedImage Rotation SnapshotStatus Thumbprint Trigger
         TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot FormerAgent
         Preview PreviewRemoval SsoProvider TrustRule

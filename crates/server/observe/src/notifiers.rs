@@ -546,7 +546,7 @@ fn fill_template(template: &str, notification: &Notification) -> Result<String, 
     for part in parts {
         let (name, rest) = part.split_once("}}").unwrap_or((part, ""));
         let value = match name.trim() {
-            "text" => shorten(&notification.text, TEMPLATE_TEXT_BYTES_MAX),
+            "text" => break_mentions(shorten(&notification.text, TEMPLATE_TEXT_BYTES_MAX)),
             "event" => notification.event.clone(),
             "time" => notification.time.to_string(),
             "id" => notification.id.clone(),
@@ -562,6 +562,16 @@ fn fill_template(template: &str, notification: &Notification) -> Result<String, 
         body += rest;
     }
     Ok(body)
+}
+
+/// Inserts a zero-width space into what chat services treat as a mention, because a notification
+/// can quote a workload's output.
+fn break_mentions(text: String) -> String {
+    let mentions = ["<!", "<@", "<users/", "@all", "@channel", "@everyone", "@here", "@room"];
+    mentions.iter().fold(text, |text, mention| {
+        let (first, rest) = mention.split_at(1);
+        text.replace(mention, &format!("{first}\u{200b}{rest}"))
+    })
 }
 
 fn check_template(template: &str) -> Result<(), String> {

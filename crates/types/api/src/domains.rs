@@ -81,10 +81,6 @@ pub struct AcmeSettings {
     pub dns: Option<DnsProvider>,
     /// Time to wait for a new DNS record to propagate to all of the zone's name servers.
     pub dns_wait_ms: Option<u64>,
-    /// The domains whose address records follow the nodes, through the provider `dns`. Each maps its
-    /// public addresses to the addresses of their nodes.
-    #[schema(value_type = Object)]
-    pub failover: SortedMap<String, SortedMap<IpAddr, IpAddr>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -137,4 +133,13 @@ pub struct FloatingIpInfo {
     pub holder: Option<String>,
     /// Errors that prevent nodes from holding the floating IP, and hook failures.
     pub problems: Vec<String>,
+}
+
+/// A domain whose address records list only the nodes that are serving.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DnsFailover {
+    pub name: String,
+    /// Maps each public address to the address of its node.
+    #[schema(value_type = Object)]
+    pub addresses: SortedMap<IpAddr, IpAddr>,
 }

@@ -52,7 +52,7 @@ pub use console::{
     Variable,
 };
 pub use domains::{
-    AcmeSettings, CertificateSource, CustomCertificate, DnsProvider, Domain, DomainCa,
+    AcmeSettings, CertificateSource, CustomCertificate, DnsFailover, DnsProvider, Domain, DomainCa,
     ExternalAccount, FloatingIpInfo,
 };
 pub use generated_secrets::{GenerateSecret, GeneratedSecret};

@@ -120,7 +120,7 @@ const STEPS: [(Step, &str, &str); 7] = [
 const DRILL_STEPS: [(Step, &str, &str); 6] = [
     (Step::Drill(drill::Step::Start), "start", "starting an instance with a replicated volume"),
     (Step::Drill(drill::Step::Latency), "latency", "measuring the commit latency"),
-    (Step::Drill(drill::Step::Failover), "failover", "cutting off the primary during writes"),
+    (Step::Drill(drill::Step::Failover), "failover", "failing the primary during writes"),
     (Step::Drill(drill::Step::Writes), "writes", "checking every acknowledged write"),
     (Step::Drill(drill::Step::Recovery), "recovery", "waiting for a new replica"),
     (Step::Removal, "removal", "removing the project"),

@@ -148,7 +148,7 @@ pub(super) fn is_trial_run() -> bool {
     std::env::var_os(TRIAL_VARIABLE).is_some()
 }
 
-/// Ends the trial run of a binary that cannot read all projects, unless it is a newer version and
+/// Fails the trial run of a binary that cannot read all projects, unless it is a newer version and
 /// therefore no worse than its predecessor. With such a binary on every voter, the affected projects
 /// would not recover from failures.
 pub(super) async fn check_downgrade(app: App) {
@@ -165,7 +165,7 @@ pub(super) async fn check_downgrade(app: App) {
     let projects = Vec::from_iter(view.projects_on_hold.iter().map(ProjectName::as_str)).join(", ");
     report_error(&anyhow::anyhow!(
         "these projects or their history use features of a newer version: {projects}\n\
-         deploy them without those features, after conduct down --purge"
+         remove them with conduct down --purge, which keeps only named volumes, and redeploy them after the downgrade"
     ));
     log::flush();
     std::process::exit(1);

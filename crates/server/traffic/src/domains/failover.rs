@@ -10,13 +10,20 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
-use conduct_api::{AcmeSettings, DnsProvider};
+use axum::Json;
+use axum::extract::Path;
+use conduct_api::{DnsFailover, DnsProvider, Done, paths};
 use conduct_base::app::{App, current_view};
+use conduct_base::audit::changes::change;
+use conduct_base::client::{Client, Role};
+use conduct_base::error::ApiError;
+use conduct_base::openapi::List;
 use conduct_base::peers::PeerRequest;
+use conduct_base::route::Route;
 use conduct_io::tasks::lock;
-use conduct_model::{HostPattern, SortedMap};
+use conduct_model::{HostPattern, SortedMap, SortedSet};
 use conduct_net::Sender;
-use conduct_node::{MemberView, Status, View};
+use conduct_node::{Command, MemberView, Object, Status, View};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
@@ -36,8 +43,17 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 const ADDRESSES_MAX: usize = 64;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum NodeState {
+/// The public addresses of a domain, each with the address of its node. Keyed by the domain.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DomainAddresses(SortedMap<IpAddr, IpAddr>);
+
+impl Object for DomainAddresses {
+    const KIND: &'static str = "dns-failover";
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum NodeState {
     Gone,
     Unknown,
     Serving,
@@ -63,23 +79,24 @@ impl Updates {
     }
 }
 
-/// Returns the changes for a domain's addresses, given the states of their nodes.
+/// Returns the changes for a domain's addresses, given the states of their nodes. One serving address
+/// of each family comes first. The others follow the removals, because a hook is slow.
 fn plan(states: &SortedMap<IpAddr, NodeState>) -> Vec<Change> {
     let with = |wanted| states.iter().filter(move |(_, state)| **state == wanted).map(|(ip, _)| ip);
-    let has_substitute =
-        |gone: &&IpAddr| with(NodeState::Serving).any(|ip| ip.is_ipv4() == gone.is_ipv4());
-    let added = with(NodeState::Serving).map(|ip| Change::Add(ip.to_string()));
-    let removed = with(NodeState::Gone).filter(has_substitute);
-    added.chain(removed.map(|ip| Change::Remove(ip.to_string()))).collect()
+    let substitute = |of: &IpAddr| with(NodeState::Serving).find(|ip| ip.is_ipv4() == of.is_ipv4());
+    let (first, later): (Vec<_>, Vec<_>) =
+        with(NodeState::Serving).partition(|ip| substitute(ip) == Some(ip));
+
+    let add = |ip: &IpAddr| Change::Add(ip.to_string());
+    let removed = with(NodeState::Gone).filter(|ip| substitute(ip).is_some());
+    let removed = removed.map(|ip| Change::Remove(ip.to_string()));
+    first.into_iter().map(add).chain(removed).chain(later.into_iter().map(add)).collect()
 }
 
 pub(super) async fn follow_nodes(app: App) {
     let mut views = app.node.views();
     loop {
-        let is_due = |view: &View| {
-            view.is_first_voter() && !load_acme_settings(&app, view).failover.is_empty()
-        };
-        if is_due(&app.node.latest_view()) {
+        if app.node.latest_view().is_first_voter() {
             tokio::select! {
                 () = update_records(&app) => {}
                 _ = views.wait_for(|view| !view.is_first_voter()) => {}
@@ -98,19 +115,17 @@ pub(super) async fn follow_nodes(app: App) {
 async fn update_records(app: &App) {
     let updates = &app.extension::<Updates>().0;
     let mut serving_since = SortedMap::new();
+    let mut probes = Probes::default();
     loop {
         let view = app.node.latest_view();
-        let AcmeSettings { dns: Some(provider), failover, .. } = load_acme_settings(app, &view)
-        else {
-            return;
-        };
-        if failover.is_empty() {
+        let domains = SortedMap::from_iter(view.objects.iter::<DomainAddresses>());
+        if domains.is_empty() {
             return;
         }
-        lock(updates).retain(|name, _| failover.contains_key(name));
+        lock(updates).retain(|name, _| domains.contains_key(name.as_str()));
 
-        let nodes = failover.values().flat_map(SortedMap::values);
-        let mut states = read_states(app, &view, nodes.copied()).await;
+        let nodes = domains.values().flat_map(|addresses| addresses.0.values());
+        let mut states = probes.read_states(app, &view, nodes.copied()).await;
         serving_since.retain(|node, _| states.get(node) == Some(&NodeState::Serving));
         for (node, state) in states.iter_mut().filter(|(_, state)| **state == NodeState::Serving) {
             if serving_since.entry(*node).or_insert_with(Instant::now).elapsed() < STABLE_AFTER {
@@ -118,33 +133,34 @@ async fn update_records(app: &App) {
             }
         }
 
-        let update = async |(name, addresses): (&String, &SortedMap<IpAddr, IpAddr>)| {
-            let changes = plan(&addresses.iter().map(|(ip, node)| (*ip, states[node])).collect());
+        let update = async |(name, addresses): (String, DomainAddresses)| {
+            let changes = plan(&addresses.0.iter().map(|(ip, node)| (*ip, states[node])).collect());
             let is_done =
                 |last: &Update| last.changes == changes && last.repeat_at > Instant::now();
-            if changes.is_empty() || lock(updates).get(name).is_some_and(is_done) {
+            if changes.is_empty() || lock(updates).get(&name).is_some_and(is_done) {
                 return;
             }
-            let failure =
-                apply(app, &provider, name, &changes).await.err().map(|error| format!("{error:#}"));
+            let failure = apply(app, &name, &changes).await.err().map(|error| format!("{error:#}"));
             tracing::info!(domain = name, ?changes, failure, "updating DNS records");
             let repeat_at =
                 Instant::now() + if failure.is_some() { RETRY_DELAY } else { REPAIR_INTERVAL };
-            lock(updates).insert(name.clone(), Update { changes, repeat_at, failure });
+            lock(updates).insert(name, Update { changes, repeat_at, failure });
         };
-        join_all(failover.iter().map(update)).await;
+        join_all(
+            domains.into_iter().map(|(name, addresses)| (name.to_owned(), addresses)).map(update),
+        )
+        .await;
         sleep(INTERVAL).await;
     }
 }
 
-async fn apply(
-    app: &App,
-    provider: &DnsProvider,
-    name: &str,
-    changes: &[Change],
-) -> anyhow::Result<()> {
-    current_view(app).await.map_err(|error| anyhow!(error.text))?;
-    let update = change_record(&app.settings, provider, name, changes);
+async fn apply(app: &App, name: &str, changes: &[Change]) -> anyhow::Result<()> {
+    let view = current_view(app).await.map_err(|error| anyhow!(error.text))?;
+    let provider = load_acme_settings(app, &view).dns;
+    let provider = provider.filter(|provider| !matches!(provider, DnsProvider::Lego { .. }));
+    let provider =
+        provider.context("DNS failover needs: conduct domain acme --rfc2136 or --hook")?;
+    let update = change_record(&app.settings, &provider, name, changes);
     timeout(UPDATE_TIMEOUT, update).await.context("the DNS provider has timed out")?
 }
 
@@ -152,73 +168,65 @@ fn is_at(member: &MemberView, ip: IpAddr) -> bool {
     member.address.is_some_and(|address| address.ip() == ip)
 }
 
-/// An ingress outlives its daemon, so only its status port tells whether such a node still serves.
-async fn has_lost_ingress(app: &App, node: IpAddr) -> bool {
-    let Some(ingress) = &app.settings.ingress else { return false };
-    let connected =
-        timeout(QUERY_TIMEOUT, TcpStream::connect((node, ingress.proxy.status_port))).await;
-    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+/// Returns whether the status port of an ingress accepts connections, or `None` if that is unknown.
+async fn is_listening(app: &App, ip: IpAddr) -> Option<bool> {
+    let port = app.settings.ingress.as_ref()?.proxy.status_port;
+    match timeout(QUERY_TIMEOUT, TcpStream::connect((ip, port))).await.ok()? {
+        Ok(_) => Some(true),
+        Err(error) => (error.kind() == ErrorKind::ConnectionRefused).then_some(false),
+    }
 }
 
-async fn read_states(
-    app: &App,
-    view: &View,
-    nodes: impl Iterator<Item = IpAddr>,
-) -> SortedMap<IpAddr, NodeState> {
-    let mut states = SortedMap::from_iter(nodes.map(|ip| (ip, NodeState::Gone)));
-    let members = view.members.iter().filter_map(|(key, member)| {
-        Some((*key, member, *states.keys().find(|ip| is_at(member, **ip))?))
-    });
-    let queries = members.map(|(key, member, ip)| async move {
-        let state = match member.status {
-            Status::Down | Status::Left => NodeState::Gone,
-            _ if member.draining => NodeState::Gone,
-            Status::Restarting if has_lost_ingress(app, ip).await => NodeState::Gone,
-            Status::Unreachable | Status::Restarting => NodeState::Unknown,
-            Status::Alive => match timeout(QUERY_TIMEOUT, app.call(key, IsServing)).await {
-                Ok(Ok(true)) => NodeState::Serving,
-                _ => NodeState::Unknown,
-            },
-        };
-        (ip, state)
-    });
-
-    // A machine that has rejoined is a member twice.
-    for (ip, state) in join_all(queries).await {
-        states.entry(ip).and_modify(|best| *best = state.max(*best));
-    }
-    states
+/// Finds out which nodes are serving. An ingress outlives its daemon, so while the daemon is away,
+/// only the status port tells.
+#[derive(Default)]
+struct Probes {
+    /// The nodes whose status port was reachable when they last served. Others listen elsewhere.
+    reachable: SortedSet<IpAddr>,
 }
 
-/// Checks new settings. Adds the serving nodes of each changed domain, which tests the provider.
-pub(super) async fn check_settings(
-    app: &App,
-    view: &View,
-    old: &AcmeSettings,
-    new: &AcmeSettings,
-) -> anyhow::Result<()> {
-    for (name, addresses) in &new.failover {
-        let provider = new.dns.as_ref().filter(|dns| !matches!(dns, DnsProvider::Lego { .. }));
-        let provider = provider.with_context(|| {
-            format!("the DNS failover of {name} needs: conduct domain acme --rfc2136 or --hook")
-        })?;
-        if old.failover.get(name) == Some(addresses) && old.dns == new.dns {
-            continue;
-        }
+impl Probes {
+    async fn read_states(
+        &mut self,
+        app: &App,
+        view: &View,
+        nodes: impl Iterator<Item = IpAddr>,
+    ) -> SortedMap<IpAddr, NodeState> {
+        let mut states = SortedMap::from_iter(nodes.map(|ip| (ip, NodeState::Gone)));
+        let members = view.members.iter().filter_map(|(key, member)| {
+            Some((*key, member, *states.keys().find(|ip| is_at(member, **ip))?))
+        });
+        let queries = members.map(|(key, member, ip)| async move {
+            let ask = async {
+                match member.status {
+                    Status::Down | Status::Left => NodeState::Gone,
+                    _ if member.draining => NodeState::Gone,
+                    Status::Unreachable | Status::Restarting => NodeState::Unknown,
+                    Status::Alive => match timeout(QUERY_TIMEOUT, app.call(key, IsServing)).await {
+                        Ok(Ok(state)) => state,
+                        _ => NodeState::Unknown,
+                    },
+                }
+            };
+            let probe = async {
+                let may_respond = matches!(member.status, Status::Alive | Status::Restarting);
+                if may_respond { is_listening(app, ip).await } else { None }
+            };
+            (ip, tokio::join!(ask, probe))
+        });
 
-        ensure!(name.parse::<HostPattern>().is_ok(), "{name} is not a valid domain");
-        ensure!(addresses.len() <= ADDRESSES_MAX, "a domain has at most {ADDRESSES_MAX} addresses");
-        for node in addresses.values() {
-            let is_member = view.members.values().any(|member| is_at(member, *node));
-            ensure!(is_member, "no node has the address {node}\nsee all: conduct node list");
+        for (ip, (mut state, is_listening)) in join_all(queries).await {
+            match (state, is_listening) {
+                (NodeState::Serving, Some(true)) => _ = self.reachable.insert(ip),
+                (NodeState::Serving, _) => _ = self.reachable.remove(&ip),
+                (_, Some(false)) if self.reachable.contains(&ip) => state = NodeState::Gone,
+                _ => {}
+            }
+            // A machine that has rejoined is a member twice.
+            states.entry(ip).and_modify(|best| *best = state.max(*best));
         }
-        let states = read_states(app, view, addresses.values().copied()).await;
-        let serving = addresses.iter().filter(|(_, node)| states[node] == NodeState::Serving);
-        let changes = Vec::from_iter(serving.map(|(ip, _)| Change::Add(ip.to_string())));
-        ensure!(!changes.is_empty(), "none of the nodes of {name} runs a working ingress");
-        apply(app, provider, name, &changes).await?;
+        states
     }
-    Ok(())
 }
 
 /// Asks whether a node's ingress accepts public traffic.
@@ -227,13 +235,95 @@ pub struct IsServing;
 
 impl PeerRequest for IsServing {
     const NAME: &'static str = "isServing";
-    type Response = bool;
+    type Response = NodeState;
 
-    async fn handle(self, app: &App, _: Sender) -> anyhow::Result<bool> {
-        Ok(app.settings.ingress.is_some()
-            && app.extension::<PublicPorts>().are_open()
-            && app.node.latest_view().quarantine.is_none())
+    async fn handle(self, app: &App, _: Sender) -> anyhow::Result<NodeState> {
+        let Some(ingress) = &app.settings.ingress else { return Ok(NodeState::Gone) };
+        Ok(match is_listening(app, ingress.ip).await {
+            Some(false) => NodeState::Gone,
+            _ if !app.extension::<PublicPorts>().are_open() => NodeState::Gone,
+            Some(true) if app.node.latest_view().quarantine.is_none() => NodeState::Serving,
+            _ => NodeState::Unknown,
+        })
     }
+}
+
+pub fn routes() -> Vec<Route> {
+    let enable_purpose = "Keeps only the nodes that are serving in a domain's address records. \
+        Uses the DNS provider of the ACME settings.";
+    vec![
+        Route::get(Role::Admin, paths::DNS_FAILOVERS, list, "Lists the domains with DNS failover."),
+        Route::put(Role::Admin, paths::DNS_FAILOVER, enable, enable_purpose),
+        Route::delete(
+            Role::Admin,
+            paths::DNS_FAILOVER,
+            disable,
+            "Stops changing a domain's records.",
+        )
+        .error(404, "The domain has no DNS failover"),
+    ]
+}
+
+async fn list(app: App, client: Client) -> Result<List<DnsFailover>, ApiError> {
+    client.check_unscoped()?;
+    let view = app.view().await?;
+    let all = view.objects.iter::<DomainAddresses>();
+    Ok(List(
+        all.map(|(name, own)| DnsFailover { name: name.to_owned(), addresses: own.0 }).collect(),
+    ))
+}
+
+async fn enable(
+    app: App,
+    client: Client,
+    Path(name): Path<String>,
+    Json(DnsFailover { addresses, .. }): Json<DnsFailover>,
+) -> Result<Json<Done>, ApiError> {
+    client.check_unscoped()?;
+    let name = name.to_ascii_lowercase();
+    let view = current_view(&app).await?;
+    let updated = update_first(&app, &view, &name, &addresses).await;
+    updated.map_err(|error| ApiError::malformed(format!("{error:#}")))?;
+    let command = Command::set(&name, &DomainAddresses(addresses));
+    change(&app, client, "enable DNS failover for", &name, command).await
+}
+
+/// Checks a domain's new addresses and makes the first update, which tests the provider and removes
+/// the addresses that are no longer listed.
+async fn update_first(
+    app: &App,
+    view: &View,
+    name: &str,
+    addresses: &SortedMap<IpAddr, IpAddr>,
+) -> anyhow::Result<()> {
+    ensure!(name.parse::<HostPattern>().is_ok(), "{name} is not a valid domain");
+    ensure!(addresses.len() <= ADDRESSES_MAX, "a domain has at most {ADDRESSES_MAX} addresses");
+    for node in addresses.values() {
+        let is_member = view.members.values().any(|member| is_at(member, *node));
+        ensure!(is_member, "no node has the address {node}\nsee all: conduct node list");
+    }
+
+    let states = Probes::default().read_states(app, view, addresses.values().copied()).await;
+    let mut changes = plan(&addresses.iter().map(|(ip, node)| (*ip, states[node])).collect());
+    ensure!(!changes.is_empty(), "none of the nodes of {name} runs a working ingress");
+    let earlier = view.objects.get::<DomainAddresses>(name).into_iter().flat_map(|own| own.0);
+    let unlisted = earlier.filter(|(ip, _)| !addresses.contains_key(ip));
+    changes.extend(unlisted.map(|(ip, _)| Change::Remove(ip.to_string())));
+    apply(app, name, &changes).await
+}
+
+async fn disable(
+    app: App,
+    client: Client,
+    Path(name): Path<String>,
+) -> Result<Json<Done>, ApiError> {
+    client.check_unscoped()?;
+    let name = name.to_ascii_lowercase();
+    if current_view(&app).await?.objects.version::<DomainAddresses>(&name).is_none() {
+        return Err(ApiError::not_found(format!("{name} has no DNS failover")));
+    }
+    let command = Command::delete::<DomainAddresses>(&name);
+    change(&app, client, "disable DNS failover for", &name, command).await
 }
 
 #[cfg(test)]

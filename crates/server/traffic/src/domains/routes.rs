@@ -25,7 +25,7 @@ use conduct_node::{Command, Secret, View};
 use crate::domains::acme::{decode_key, http_client, load_acme_settings, settings_id};
 use crate::domains::ca::{InternalCa, is_ca_outdated};
 use crate::domains::dns::tsig_algorithm;
-use crate::domains::failover::{self, Updates};
+use crate::domains::failover::Updates;
 use crate::domains::issuance::{IssuanceProblem, current_problem, needs_acme};
 use crate::domains::store::{
     CERTIFICATE_SECRET_PREFIX, Certificate, CertificateSet, DomainAgent, load_certificates,
@@ -492,12 +492,8 @@ async fn set_acme(
     Json(mut settings): Json<AcmeSettings>,
 ) -> Result<Json<Done>, ApiError> {
     client.check_unscoped()?;
-    let view = current_view(&app).await?;
-    let current = load_acme_settings(&app, &view);
-    restore_redacted_secrets(&mut settings, current.clone());
-    let malformed = |error: anyhow::Error| ApiError::malformed(format!("{error:#}"));
-    validate_settings(&settings).map_err(malformed)?;
-    failover::check_settings(&app, &view, &current, &settings).await.map_err(malformed)?;
+    restore_redacted_secrets(&mut settings, load_acme_settings(&app, &*current_view(&app).await?));
+    validate_settings(&settings).map_err(|error| ApiError::malformed(format!("{error:#}")))?;
 
     let command = seal_secret(&app, &settings_id(), &settings, &client.principal.name)
         .map_err(|_| no_secrets_key_error())?;
