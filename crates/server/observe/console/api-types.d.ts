@@ -3,7 +3,7 @@ declare namespace Api {
   type Accepted = { "bundleId": string; "durability": number; "requestId": string };
   type Access = { "name": string; "role": string; "scopes": Array<string> };
   type Acl = { "http": HttpAcl | null; "tcp": PortAcl | null; "udp": PortAcl | null };
-  type AcmeSettings = { "directory": string | null; "dns": DnsProvider | null; "dnsWaitMs": number | null; "email": string | null; "externalAccount": ExternalAccount | null; "failover": Record<string, unknown>; "resolver": string | null; "root": string | null; "skipsCheck": boolean };
+  type AcmeSettings = { "directory": string | null; "dns": DnsProvider | null; "dnsWaitMs": number | null; "email": string | null; "externalAccount": ExternalAccount | null; "resolver": string | null; "root": string | null; "skipsCheck": boolean };
   type Agent = { "address": string; "draining": boolean; "hasDrbd": boolean; "key": string; "observedBy": Array<AgentObserver>; "resourceAvailable": AgentResources | null; "resourceCapacity": AgentResources | null; "roles": Array<string> };
   type AgentObserver = { "node": TextUid };
   type AgentResources = { "diskSpace": number; "memory": number; "nrOfCpus": number };
@@ -30,6 +30,7 @@ declare namespace Api {
   type CustomCertificate = { "certificate": string; "key": string };
   type Diagnosis = { "archive": string | null; "conflicts": Array<string>; "domains": Array<string>; "exitedSidecars": Record<string, string>; "failingChecks": Array<string>; "hasCheck": boolean | null; "hasClosedPort": boolean; "missing": number; "networks": Array<string>; "nodes": Array<NodeDiagnosis>; "overall": string | null; "specId": string; "stays": Array<NodeDiagnosis>; "unplaceable": number; "unresolved": Array<string>; "waits": Array<string> };
   type DiskReport = { "nodes": Array<NodeDisk>; "services": Array<ServiceImages> };
+  type DnsFailover = { "addresses": Record<string, unknown>; "name": string };
   type DnsProvider = { "algorithm": string; "key_name": string; "secret": string; "server": string; "type": "rfc2136" } | { "environment": Record<string, string>; "provider": string; "type": "lego" } | { "environment": Record<string, string>; "program": string; "type": "hook" };
   type Domain = { "expiresAt": Timestamp | null; "id": string; "isReady": boolean; "issuer": string | null; "problem": string | null; "retryAt": Timestamp | null; "services": Array<string>; "source": CertificateSource | null; "url": string };
   type DomainCa = { "certificate": string };
@@ -39,6 +40,8 @@ declare namespace Api {
   type ExecutionPorts = { "bindPort": number; "hostPort": number };
   type ExposedEndpoint = { "acls": Array<Acl>; "endpoint": string; "isWanted": boolean; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "replicaOf": string | null; "servers": Array<ServerAddress>; "share": Share | null; "specId": string; "specName": string; "system": string; "systemVersion": string };
   type ExternalAccount = { "id": string; "key": string };
+  type Fault = { "copy": string; "kind": FaultKind };
+  type FaultKind = "disk" | "isolation";
   type FloatingIpInfo = { "holder": string | null; "hook": string | null; "id": string; "interface": string | null; "problems": Array<string> };
   type ForwardingStatus = { "dropped": number; "pendingBytes": number; "problem": string | null; "sent": number };
   type GenerateSecret = { "id": string; "length": number };
