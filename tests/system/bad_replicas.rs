@@ -81,6 +81,8 @@ fn a_failing_replica_is_ejected_named_and_replaced_with_a_fresh_container() {
             .count()
     };
     eventually("the instance is replaced", || {
+        // Only an instance that keeps failing its trials is replaced.
+        count_failures(0);
         let reason = conduct("why web");
         holds(reason.ok().contains("3 of 3 ready") && count_alerts("alertResolved") > 0, &reason)
     });

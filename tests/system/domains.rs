@@ -70,7 +70,7 @@ fn wait_for_problem(cluster: &Cluster, service: &str, text: &str) {
 
 #[test]
 fn dns_records_follow_the_nodes_and_never_become_empty() {
-    if !TestCa::available() {
+    if !TestCa::available() || !have("nft", "nftables") {
         return;
     }
     let Some(_outside) = ExternalHost::start() else { return };
@@ -104,12 +104,19 @@ fn dns_records_follow_the_nodes_and_never_become_empty() {
     conduct(&cluster, &enable).ok();
     assert!(conduct(&cluster, "domain failover").ok().contains("192.0.2.2"));
 
+    let nft = |commands: &str| run(Command::new("nft").arg(commands)).ok().to_owned();
     // One of them makes the updates.
     for (node, others) in [(0, "1 2"), (1, "0 2"), (2, "0 1")] {
         let killed_at = Instant::now();
+        // A dead machine does not even refuse connections.
+        let rule = format!("ip daddr {} drop", cluster[node].ip());
+        nft(&format!(
+            "table ip dead {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
+        ));
         cluster[node].kill_all();
         wait_for(others);
         println!("the record was removed after {:.1?}", killed_at.elapsed());
+        nft("delete table ip dead");
         cluster.start_node(node);
         wait_for("0 1 2");
     }

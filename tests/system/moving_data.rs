@@ -221,6 +221,7 @@ fn a_rollback_with_data_restores_all_volumes_and_can_be_undone() {
     project.run("rollback --with-data --yes --no-wait").ok();
     project.cluster[0].kill();
     project.cluster.start_node(0);
+    project.cluster.settle();
     project.run("rollback --with-data --yes").ok();
     assert_eq!(state(&project), "1 | 1 | early ");
     for repeat in ["rollback --with-data --yes", "rollback --with-data --before 2 --yes"] {

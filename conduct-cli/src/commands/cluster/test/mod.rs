@@ -554,7 +554,7 @@ fn compose_file(args: &Args, release: &str) -> Value {
         service["deploy"]["mode"] = json!("replicated");
         service["volumes"] = json!([format!("{}:/data", drill::VOLUME)]);
         // Like a database in a Compose file, and unlike a bundle, it does not wait for a lease.
-        service["x-conduct"]["conf"]["on-quarantine"] = json!("auto");
+        service["x-conduct"]["conf"]["on-quarantine"] = json!("keep");
         volumes[drill::VOLUME] =
             json!({"x-conduct": {"copies": 2, "size": "64 MiB", "snapshots": false}});
     }
