@@ -67,6 +67,8 @@ jobs:
           chmod -R +x binaries
           test "$(binaries/linux-x86_64/conductd --version)" = "conductd ${GITHUB_REF_NAME#v}"
       - name: Pack
+        env:
+          DEBEMAIL: ${{ vars.MAINTAINER_EMAIL }}
         run: |
           options=()
           for dir in binaries/*; do options+=(--binaries "${dir#*/}=$dir"); done

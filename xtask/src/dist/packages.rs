@@ -12,10 +12,21 @@ use crate::files::{self, io_context};
 use crate::manual;
 
 const SUMMARY: &str = "Runs services on a few machines, and keeps them running";
-const DESCRIPTION: &str =
-    "The daemon conductd, its client conduct, and the tools bndl, shazar and sandbox.";
+const DESCRIPTION: &str = "The daemon conductd, the client conduct, and bndl, shazar and sandbox.";
 const LICENSE: &str = env!("CARGO_PKG_LICENSE");
 const UNIT: &str = "usr/lib/systemd/system/conductd.service";
+
+/// The rules of Debian's policy that the package breaks on purpose.
+const LINTIAN_OVERRIDES: &str = "\
+# One build runs on every distribution.
+conduct: statically-linked-binary
+conduct: shared-library-lacks-prerequisites
+# The same scripts serve the rpm package and the installer.
+conduct: maintainer-script-calls-systemctl
+# Only bundles run these.
+conduct: no-manual-page [usr/bin/conduct-logstore]
+conduct: no-manual-page [usr/bin/conduct-visualizer]
+";
 
 /// Directory of the public root CA certificates. The bundle in `/etc` is not used because it may
 /// include locally added CAs.
@@ -130,6 +141,11 @@ impl Packer<'_> {
         fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))
             .map_err(io_context("rename in", &zsh))?;
 
+        let email = std::env::var("DEBEMAIL").ok().filter(|email| !email.is_empty());
+        let maintainer =
+            format!("The conduct authors <{}>", email.as_deref().unwrap_or("conduct@example.org"));
+        self.write_debian_documents(&dir.join("usr/share"), &maintainer)?;
+
         let names = files::list_recursive(&dir)?;
         let bytes: Result<u64, String> =
             names.iter().map(|name| files::size(&dir.join(name))).sum();
@@ -138,7 +154,7 @@ impl Packer<'_> {
         // SELinux's policycoreutils-sandbox also installs /usr/bin/sandbox.
         let control = format!(
             "Package: conduct\nVersion: {version}\nArchitecture: {arch}\n\
-             Maintainer: The conduct authors\nInstalled-Size: {}\nSection: admin\n\
+             Maintainer: {maintainer}\nInstalled-Size: {}\nSection: admin\n\
              Priority: optional\n\
              Recommends: ca-certificates, dmsetup, drbd-utils, e2fsprogs, iproute2, nftables, passt, restic, runc, tini\n\
              Conflicts: policycoreutils-sandbox\n\
@@ -166,6 +182,27 @@ impl Packer<'_> {
         dpkg.args([if tree.is_debug { "-Znone" } else { "-Zxz" }, "--build"]).arg(&dir);
         dpkg.arg(self.out.join(format!("conduct_{}_{arch}.deb", self.version)));
         output(dpkg.env("SOURCE_DATE_EPOCH", self.time.to_string())).map(drop)
+    }
+
+    /// Writes the files that Debian's policy requires of every package.
+    fn write_debian_documents(&self, share: &Path, maintainer: &str) -> Result<(), String> {
+        let doc = share.join("doc/conduct");
+        let mit = files::read(&root().join("LICENSE-MIT"))?;
+        let copyright = format!(
+            "You may use conduct under the Apache License 2.0, which is in\n\
+             /usr/share/common-licenses/Apache-2.0, or under the following license.\n\n{mit}"
+        );
+        files::write(&doc.join("copyright"), &copyright)?;
+        files::write(&share.join("lintian/overrides/conduct"), LINTIAN_OVERRIDES)?;
+
+        let date = output(Command::new("date").args(["-uRd", &format!("@{}", self.time)]))?;
+        let entry = format!(
+            "conduct ({}) stable; urgency=medium\n\n  * NEWS.gz lists the changes.\n\n -- {maintainer}  {date}",
+            self.package_version()
+        );
+        files::write(&doc.join("changelog"), &entry)?;
+        files::copy(&root().join("CHANGELOG.md"), &doc.join("NEWS"))?;
+        output(Command::new("gzip").args(["-9n", "changelog", "NEWS"]).current_dir(doc)).map(drop)
     }
 
     pub(super) fn write_rpm(&self, tree: &Tree) -> Result<(), String> {
