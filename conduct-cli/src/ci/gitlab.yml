@@ -48,7 +48,7 @@ remove-preview:
 production:
   extends: .conduct
   rules:
-    - if: $CI_COMMIT_BRANCH == "@BRANCH@"
+    - if: $CI_COMMIT_BRANCH == "@BRANCH@" && $CI_PIPELINE_SOURCE =~ /^(push|web|schedule)$/
   resource_group: production
   environment: production
   script:

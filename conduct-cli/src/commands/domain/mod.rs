@@ -18,7 +18,7 @@ use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::retry::retry;
 use crate::session::Session;
-use crate::{Exit, Table, sanitize, times};
+use crate::{Exit, Failure, Table, sanitize, times};
 
 /// How long to wait for certificates to be issued. Most take a few seconds; a DNS-01 challenge can
 /// take minutes and continues in the background.
@@ -147,6 +147,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Action::Failover { name: Some(name), records, .. } => {
             let body =
                 DnsFailover { name: name.clone(), addresses: records.iter().copied().collect() };
+            if body.addresses.len() < records.len() {
+                let message = "each public address can belong to only one node";
+                return Err(Failure::new(Exit::Usage, message).into());
+            }
             let _: Done =
                 session.request_checked(client.put(paths::DNS_FAILOVER, name, &body)).await?;
             session.report_done(name, format_args!("DNS failover is enabled for {name}."))?;

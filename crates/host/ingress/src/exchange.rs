@@ -686,11 +686,11 @@ impl<'a> Exchange<'a> {
                 }
             };
 
+            if !instance.is_host_down() && !attempt.as_ref().is_some_and(Attempt::is_counted) {
+                instance.record_request(record.choice, true, started_at.elapsed());
+            }
             if let Some(attempt) = attempt {
                 attempt.record_no_response(true);
-            }
-            if !instance.is_host_down() {
-                instance.record_request(record.choice, true, started_at.elapsed());
             }
             retries.add_failure(instance);
             if let Some(exit) = failure {
@@ -763,6 +763,7 @@ impl<'a> Exchange<'a> {
         let mut pump = Pump::new(timeout_or(limits.content_idle_max));
         let mut has_length = false;
         let mut is_truncated = false;
+        let mut is_success = false;
         let download = async {
             let response_timeout = async {
                 // The upload is polled just before, so no waker is needed.
@@ -792,7 +793,10 @@ impl<'a> Exchange<'a> {
             // A slow upload must not count against the instance.
             let own_latency =
                 if has_body { uploaded_at.get().map_or_default(Instant::elapsed) } else { latency };
-            instance.record_request(record.choice, response.status >= 500, own_latency);
+            if !attempt.as_ref().is_some_and(Attempt::is_counted) {
+                instance.record_request(record.choice, response.status >= 500, own_latency);
+                is_success = response.status < 500;
+            }
             target.instances.responsiveness.record_response(latency);
             if let Some(attempt) = attempt.as_mut() {
                 attempt.record_response(response.status >= 500);
@@ -824,10 +828,9 @@ impl<'a> Exchange<'a> {
         // A body of unknown length may be an event stream, which is allowed to pause.
         let is_stalled =
             has_length && pump.waiting_since.is_some_and(|at| at.elapsed() >= limits.silence_max);
-        if (is_truncated || is_stalled)
-            && let Some(attempt) = attempt.take()
-        {
-            attempt.record_broken_body();
+        if (is_truncated || is_stalled) && is_success {
+            instance.record_broken_body(record.choice);
+            attempt.take().into_iter().for_each(Attempt::record_broken_body);
         }
         result?;
         drop(sink);

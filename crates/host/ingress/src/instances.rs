@@ -443,6 +443,10 @@ impl Instance {
         self.score.record(choice, is_error, latency, || Arc::clone(&lock(&self.peers)));
     }
 
+    pub(crate) fn record_broken_body(&self, choice: Choice) {
+        self.score.record_broken_body(choice, || Arc::clone(&lock(&self.peers)));
+    }
+
     pub(crate) fn record_success(&self) {
         if self.failures.load(Ordering::Relaxed) > 0 {
             self.failures.store(0, Ordering::Relaxed);

@@ -5,7 +5,7 @@
 //! half are ejected, and none if they fail alike.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use conduct_io::tasks::lock;
@@ -18,6 +18,8 @@ const RECENT: u32 = 16;
 /// A peer is clearly better if it has had this many times fewer bad requests among its last 64.
 const MARGIN: u32 = 4;
 const PEER_REQUESTS_MIN: u32 = 4;
+/// A peer is also clearly better if its last bad request is this old, and good ones have followed.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
 /// A request is slow if it takes this many times the usual latency, plus `SLOW_MIN`.
 const SLOW_FACTOR: u32 = 8;
 const SLOW_MIN: Duration = Duration::from_millis(10);
@@ -119,10 +121,12 @@ impl History {
     fn stands_out(&self, ejection: Ejection, peers: &[Arc<Score>]) -> bool {
         let is_better = |peer: &&Arc<Score>| {
             let peer = lock(&peer.history);
+            let bad = peer.bad(ejection) | peer.errors;
+            let has_recovered = bad.trailing_zeros() >= RECENT / 2
+                && peer.last_bad_at.is_some_and(|at| at.elapsed() >= RECOVERY_TIME);
             peer.probation.is_none()
                 && peer.requests >= PEER_REQUESTS_MIN
-                && (peer.bad(ejection) | peer.errors).count_ones() * MARGIN
-                    <= self.bad(ejection).count_ones()
+                && (has_recovered || bad.count_ones() * MARGIN <= self.bad(ejection).count_ones())
         };
         let better = peers.iter().filter(is_better).count();
         match ejection {
@@ -158,9 +162,34 @@ impl Score {
 
         let now = Instant::now();
         history.add(is_error, latency, now);
+        self.judge(history, now, peers);
+    }
+
+    /// Turns the latest good request into an error, because its response was cut short.
+    pub(crate) fn record_broken_body(&self, choice: Choice, peers: impl FnOnce() -> Peers) {
+        let mut history = lock(&self.history);
+        history.unreported.errors += 1;
+        if choice == Choice::Balanced {
+            let now = Instant::now();
+            history.errors |= history.errors.wrapping_add(1);
+            history.last_bad_at = Some(now);
+            self.judge(history, now, peers);
+        }
+    }
+
+    /// Ejects or releases the instance after a request.
+    fn judge(
+        &self,
+        mut history: MutexGuard<'_, History>,
+        now: Instant,
+        peers: impl FnOnce() -> Peers,
+    ) {
         if let Some(probation) = history.probation {
             match history.bad(probation.ejection).trailing_zeros() {
-                0 => {}
+                0 => {
+                    history.probation =
+                        Some(Probation::new(probation.ejection, probation.trials, now))
+                }
                 1..TRIALS => {
                     history.probation = Some(Probation { next_trial_at: now, ..probation })
                 }
@@ -210,7 +239,9 @@ impl Score {
 
     pub(crate) fn take_stats(&self) -> InstanceStats {
         let mut history = lock(&self.history);
+        // An instance that has passed its last trial must not be replaced.
         let ejection = history.probation.map(|probation| probation.ejection);
+        let ejection = ejection.filter(|ejection| history.bad(*ejection) & 1 == 1);
         InstanceStats { ejection, ..std::mem::take(&mut history.unreported) }
     }
 }
@@ -309,6 +340,14 @@ mod tests {
         review(&peers);
         assert_eq!(ejections(&peers), [None; 3]);
         assert_eq!(send(&peers, 50, |index, _| (index == 1, FAST)).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_earlier_outage_does_not_delay_an_ejection() {
+        let peers = scores(3);
+        send(&peers, 300, |index, _| (index != 1, FAST)).await;
+        tokio::time::advance(RECOVERY_TIME).await;
+        assert!(send(&peers, 150, |index, _| (index == 1, FAST)).await <= 9);
     }
 
     #[tokio::test(start_paused = true)]

@@ -120,12 +120,16 @@ impl MonitoredStream {
         self.state = if is_http { State::Http } else { State::Done };
 
         let is_error = is_http && bytes.get("HTTP/1.1 ".len()) == Some(&b'5');
+        let mut has_hung = false;
         if let Some(mut attempt) = self.take_attempt() {
+            has_hung = attempt.is_counted();
             attempt.record_response(is_error);
         }
         if let Some(latency) = self.requested_at.take().map(|at| at.elapsed()) {
             self.target.responsiveness.record_response(latency);
-            self.target.instance.record_request(choice, is_error, self.sent_at.elapsed());
+            if !has_hung {
+                self.target.instance.record_request(choice, is_error, self.sent_at.elapsed());
+            }
         }
     }
 
@@ -143,7 +147,9 @@ impl MonitoredStream {
         }
 
         self.state = State::Done;
-        let Some(attempt) = self.take_attempt() else { return };
+        let Some(attempt) = self.take_attempt().filter(|attempt| !attempt.is_counted()) else {
+            return;
+        };
         match (self.has_client_closed, self.target.responsiveness.is_high()) {
             // The client aborted the request.
             (true, true) => drop(attempt),

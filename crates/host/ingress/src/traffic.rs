@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::instances::{FAST_RESPONSE_THRESHOLD, Instance, Responsiveness};
+use crate::outliers::Choice;
 use crate::threads::{self, THREADS_MAX};
 
 /// Request statistics keyed by spec ID and route name.
@@ -98,9 +99,18 @@ impl Attempt {
         let silence = self.instance.silent_since().map(|since| since.elapsed());
         if let Some(silence) = silence.filter(|elapsed| *elapsed >= self.counter.hang_timeout)
             && self.responsiveness.is_high()
+            && self.outcome.is_none()
         {
             self.record(true, silence);
+            if !self.instance.is_host_down() {
+                self.instance.record_request(Choice::Balanced, true, silence);
+            }
         }
+    }
+
+    /// Returns whether the request has been counted, which before a response means that it hung.
+    pub(crate) const fn is_counted(&self) -> bool {
+        self.outcome.is_some()
     }
 
     pub(crate) fn record_response(&mut self, is_error: bool) {

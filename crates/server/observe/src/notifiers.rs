@@ -25,6 +25,7 @@ use conduct_base::route::Route;
 use conduct_base::secrets_key::SecretsKey;
 use conduct_client::WebClient;
 use conduct_model::errors::shorten;
+use conduct_model::previews::is_test_project;
 use conduct_model::{Digest, SortedSet, TimeSpan, WallTime, object_kinds};
 use conduct_node::{Command, Object, Release, RunState, Status, View};
 use conduct_workloads::automation::schedules;
@@ -181,6 +182,10 @@ impl Notifier {
 
         for (project, id, release) in view.objects.by_project::<Release>() {
             let Ok(request) = id.parse() else { continue };
+            // A cluster test deploys a broken release on purpose.
+            if is_test_project(project.as_str()) {
+                continue;
+            }
             let described = describe_release(view, &project, request, &release);
             let api::ProjectRelease { number, by, message, started_at, .. } = &described;
             let text = format!("{by} is deploying release {number} of {project}.");
@@ -537,6 +542,8 @@ async fn deliver(
 }
 
 fn is_json(template: &str) -> bool {
+    let template = template.trim_start();
+    let template = template.strip_prefix('[').unwrap_or(template);
     template.trim_start().strip_prefix('{').is_some_and(|rest| !rest.starts_with('{'))
 }
 
@@ -575,8 +582,8 @@ fn break_mentions(text: String) -> String {
 }
 
 fn check_template(template: &str) -> Result<(), String> {
-    if template.len() > TEMPLATE_BYTES_MAX {
-        return Err(format!("the body must have at most {TEMPLATE_BYTES_MAX} bytes"));
+    if !(1..=TEMPLATE_BYTES_MAX).contains(&template.len()) {
+        return Err(format!("the body must have 1 to {TEMPLATE_BYTES_MAX} bytes"));
     }
     let (id, event, text, data) = Default::default();
     let body =

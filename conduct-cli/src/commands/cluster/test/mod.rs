@@ -181,6 +181,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let kind = match &args.image {
         Some(image) => format!("The test used the image {image}."),
+        None if !failures.is_empty() => "The test used plain processes.".to_owned(),
         None => {
             "The test used plain processes. To test containers, add: --image busybox".to_owned()
         }

@@ -773,6 +773,7 @@ impl Tally {
                     duplicates.contains(&number),
                     assigned.phase == Phase::Pending,
                     cluster.instance_status(assigned),
+                    assigned.ejection.is_some(),
                     node.map(|node| !is_suitable(cluster, node, &new)),
                     replaced.get(&number),
                     number,

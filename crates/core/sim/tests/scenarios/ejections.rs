@@ -2,7 +2,7 @@
 
 use conduct_model::{Ejection, InstanceId, SpecId, Traffic};
 use conduct_node::Command;
-use conduct_sim::{Sim, new_spec, secs};
+use conduct_sim::{Request, Sim, new_spec, secs};
 
 fn running(seed: u64) -> (Sim, SpecId, Vec<InstanceId>) {
     let mut sim = Sim::with_seed(seed).start();
@@ -54,4 +54,15 @@ fn nothing_is_replaced_while_most_instances_are_ejected() {
     let (mut sim, web, instances) = running(3);
     eject(&mut sim, web, &instances[..2], 120);
     assert_eq!(sim.starts(web).len(), 3);
+}
+
+#[test]
+fn scaling_down_stops_an_ejected_instance_first() {
+    for victim in 0..3 {
+        let (mut sim, web, instances) = running(4);
+        eject(&mut sim, web, &instances[victim..=victim], 2);
+        sim.ok(0, web, Request::Scale(2));
+        sim.run(secs(5));
+        assert!(sim.running_of(web).all(|(id, _)| id != instances[victim]), "{}", sim.timeline());
+    }
 }

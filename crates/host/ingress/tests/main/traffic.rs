@@ -117,3 +117,47 @@ async fn slow_request_is_a_failure_only_if_the_instance_responds_to_nothing_else
     assert_eq!(get(ingress.http, "/long").await.status, 200);
     assert_eq!(count_errors(&ingress, 1).await, 1);
 }
+
+#[tokio::test]
+async fn an_instance_that_hangs_or_truncates_its_responses_is_ejected() {
+    for hangs in [false, true] {
+        let [one, two] = [Instance::start("one").await, Instance::start("two").await];
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = [one.address, two.address, listener.local_addr().unwrap()];
+        let mut shop = endpoint("shop", &["path-beg=/"], &addresses);
+        shop.share = Some(Share::default());
+        let mut settings = settings();
+        settings.limits.silence_max = Duration::from_secs(1);
+        let ingress = start_ingress(&[shop], settings).await;
+
+        // Sends 30 requests, and returns the connections of those that reach the bad instance.
+        let send_requests = async || {
+            let mut held = Vec::new();
+            for _ in 0..30 {
+                let mut client = connect_when_open(ingress.http).await;
+                client.write_all(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n").await.unwrap();
+                let mut instance = tokio::select! {
+                    _ = read_head(&mut client) => continue,
+                    accepted = listener.accept() => accepted.unwrap().0,
+                };
+                read_head(&mut instance).await;
+                if !hangs {
+                    let head = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n";
+                    instance.write_all(head).await.unwrap();
+                    instance.shutdown().await.unwrap();
+                    client.read_to_end(&mut Vec::new()).await.unwrap();
+                }
+                held.push((client, instance));
+            }
+            held
+        };
+
+        let held = send_requests().await;
+        let mut errors = 0;
+        while errors < held.len() as u64 {
+            let report = with_timeout(ingress.ingress.traffic().take()).await;
+            errors += report.values().map(|traffic| traffic.errors).sum::<u64>();
+        }
+        assert!(held.len() >= 8 && send_requests().await.len() <= 1, "hangs: {hangs}");
+    }
+}

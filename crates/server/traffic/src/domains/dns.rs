@@ -125,6 +125,10 @@ pub(super) async fn change_record(
                 response.get(3).context("the DNS server sent a truncated response")? & 0xf,
             );
             anyhow::ensure!(
+                code != ResponseCode::YXRRSet,
+                "{record} is a CNAME, which cannot have other records"
+            );
+            anyhow::ensure!(
                 code == ResponseCode::NoError,
                 "DNS server {server} rejected the update of {record} with key {key_name} \
                  ({code}); check the key and the zone's update-policy"
@@ -160,9 +164,12 @@ fn encode_u16s<const N: usize>(numbers: [u16; N]) -> Vec<u8> {
 fn encode_update(zone: &Name, record: &str, changes: &[Change]) -> anyhow::Result<Vec<u8>> {
     const UPDATE: u16 = 5 << 11;
     let mut parts = vec![
-        encode_u16s([random_id().as_u128() as u16, UPDATE, 1, 0, changes.len() as u16, 0]),
+        encode_u16s([random_id().as_u128() as u16, UPDATE, 1, 1, changes.len() as u16, 0]),
         zone.to_bytes()?,
         encode_u16s([RecordType::SOA.into(), CLASS_IN]),
+        // A prerequisite that the name is not an alias, because the server would ignore the changes.
+        wire_name(record)?,
+        encode_u16s([RecordType::CNAME.into(), CLASS_NONE, 0, 0, 0]),
     ];
     for change in changes {
         let (value, class, seconds) = match change {
