@@ -1291,7 +1291,7 @@ def data_rollback(size_mib):
 def drill():
     """The user's failover drill passes, notices a planted loss, and leaves other projects and the nodes as they were."""
     def run(options=""):
-        return json.loads(conduct(f"cluster test --failover {options} --wait-timeout 300 -o json", check=False))
+        return json.loads(conduct(f"cluster test --failover {options} --wait-timeout 300 -o json 2>/dev/null", check=False))
 
     def logs():
         return [path for node in NODES for path in pathlib.Path(state_dir(node)).glob("volumes/cluster-test-*/data/*/mount/data/log")]
@@ -1313,7 +1313,7 @@ def drill():
         --json '{{"kind": "disk", "copy": "{before["redis"]["copy"]["epoch"]}"}}'""")
 
     task = Task(run, "--image busybox")
-    with until("the drill writes", lambda: next(path for path in logs() if path.stat().st_size), timeout=300, interval=0.1).open("r+") as log:
+    with until("the drill writes", lambda: next((path for path in logs() if path.stat().st_size), None), timeout=300, interval=0.1).open("r+") as log:
         log.write("  ")
         log.flush()
         os.fsync(log)
