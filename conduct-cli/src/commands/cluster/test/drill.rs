@@ -12,14 +12,14 @@ use conduct_model::SortedSet;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_INTERVAL, step_error};
 use crate::errors::Error;
-use crate::format_seconds;
 use crate::instance::relay_session;
 use crate::retry::retry;
+use crate::{Exit, Failure, format_seconds};
 
 pub(super) const VOLUME: &str = "data";
 
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LATENCY_SAMPLES: usize = 100;
 
 /// Changes to the volume's directory, which is not `/data` for a plain process.
@@ -143,7 +143,8 @@ impl Drill {
             FaultKind::Disk => "lost its disk",
             FaultKind::Isolation => "was isolated",
         };
-        let (outage, host) = (format_seconds(outage), &successor.execution.host);
+        let outage = format_seconds(outage);
+        let host = &successor.execution.host;
         Ok(format!("{} {cause}; writes continued on {host} after {outage}", primary.host))
     }
 
@@ -253,6 +254,10 @@ impl Workload<'_> {
             status => Err(step_error(format!("reading the writes failed with status {status}"))),
         }
     }
+}
+
+pub(super) fn step_error(message: impl std::fmt::Display) -> Error {
+    Failure::new(Exit::Failed, message).into()
 }
 
 async fn run_script(

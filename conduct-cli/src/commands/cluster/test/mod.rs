@@ -15,7 +15,7 @@ use conduct_model::previews::test_project_name;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::drill::Drill;
+use self::drill::{Drill, step_error};
 use crate::commands::node::check;
 use crate::commands::tree::parse_args;
 use crate::commands::{rollback, up};
@@ -515,10 +515,6 @@ async fn wait_for_hangup_or_quit() -> Failure {
 #[cfg(not(unix))]
 async fn wait_for_hangup_or_quit() -> Failure {
     std::future::pending().await
-}
-
-fn step_error(message: impl std::fmt::Display) -> Error {
-    Failure::new(Exit::Failed, message).into()
 }
 
 fn compose_file(args: &Args, release: &str) -> Value {

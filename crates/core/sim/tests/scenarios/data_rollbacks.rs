@@ -1,11 +1,11 @@
 //! Tests that a rollback with data switches code and all volumes together, whatever fails.
 
-use conduct_model::{RequestId, SpecId, WallTime};
-use conduct_node::{Command, DataSource, DeploymentResult, ProjectChange, SnapshotState};
+use conduct_model::{RequestId, SpecId};
+use conduct_node::{DeploymentResult, ProjectChange, SnapshotState};
 use conduct_sim::projects::PROJECT;
 use conduct_sim::{Request, Sim, World, millis, new_spec, secs};
 
-use super::projects::{ServiceSpecs, finish};
+use super::projects::{ServiceSpecs, finish, report_snapshot};
 
 /// Starts to deploy new versions of two services, each with its own volume.
 fn start_release(sim: &mut Sim, secret: RequestId) -> (RequestId, Vec<SpecId>) {
@@ -25,25 +25,6 @@ fn start_release(sim: &mut Sim, secret: RequestId) -> (RequestId, Vec<SpecId>) {
     sim.run(secs(2));
     let request = sim.release_request(&specs, secret);
     (sim.apply(0, request).unwrap(), specs.values().map(|(spec, _)| *spec).collect())
-}
-
-/// Reports the snapshot as the owner's daemon does, once it has been asked for one.
-fn report_snapshot(sim: &mut Sim, failure: Option<&str>) {
-    let pending = |world: &World| {
-        world.all_nodes().into_iter().find_map(|node| {
-            let view = world.view(node)?;
-            let (project, record, release) = view.pending_snapshots().next()?;
-            Some((node, project.clone(), record, view.data_volumes(project, &release)))
-        })
-    };
-    sim.until(secs(30), "a snapshot is due", |world| pending(world).is_some());
-    let (node, project, record, volumes) = pending(sim).unwrap();
-    let sources = volumes.into_iter().map(|id| (id.name, DataSource::Snapshot("latest".into())));
-    let outcome = match failure {
-        Some(reason) => Err(reason.to_owned()),
-        None => Ok((WallTime::default(), sources.collect())),
-    };
-    sim.command(node, Command::RecordSnapshot { project, record, outcome });
 }
 
 /// Returns a project whose second release waits for its snapshot, and the specs of both releases.

@@ -4,12 +4,12 @@
 use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
     RateLimit, Replica, RequestId, Restart, RolloutPlan, SortedMap, SpecId, Strategy, TimeSpan,
-    Traffic,
+    Traffic, WallTime,
 };
 use conduct_node::{
-    Command, CommandRejection, Definition, DeploymentFailure, DeploymentResult, DeploymentStage,
-    FinishedRollout, ProjectChange, Recreate, Release, Reply, RolloutAction, RolloutCommand,
-    Secret, View,
+    Command, CommandRejection, DataSource, Definition, DeploymentFailure, DeploymentResult,
+    DeploymentStage, FinishedRollout, ProjectChange, Recreate, Release, Reply, RolloutAction,
+    RolloutCommand, Secret, SnapshotState, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES, operator_edit};
 use conduct_sim::{ExitKind, Request, Sim, Start, World, millis, new_spec, secs};
@@ -44,6 +44,25 @@ pub(crate) fn finish(sim: &mut Sim, id: RequestId) -> DeploymentResult {
     let result = result(sim).expect("the deployment has finished");
     sim.run(secs(1));
     result
+}
+
+/// Reports the snapshot as the owner's daemon does, once it has been asked for one.
+pub(crate) fn report_snapshot(sim: &mut Sim, failure: Option<&str>) {
+    let pending = |world: &World| {
+        world.all_nodes().into_iter().find_map(|node| {
+            let view = world.view(node)?;
+            let (project, record, release) = view.pending_snapshots().next()?;
+            Some((node, project.clone(), record, view.data_volumes(project, &release)))
+        })
+    };
+    sim.until(secs(30), "a snapshot is due", |world| pending(world).is_some());
+    let (node, project, record, volumes) = pending(sim).unwrap();
+    let sources = volumes.into_iter().map(|id| (id.name, DataSource::Snapshot("latest".into())));
+    let outcome = match failure {
+        Some(reason) => Err(reason.to_owned()),
+        None => Ok((WallTime::default(), sources.collect())),
+    };
+    sim.command(node, Command::RecordSnapshot { project, record, outcome });
 }
 
 fn deploy(sim: &mut Sim, request: Definition) -> DeploymentResult {
@@ -807,7 +826,12 @@ fn a_pre_start_step_gets_the_volume_of_its_service_and_runs_only_for_a_new_versi
         let mut request =
             sim.release_request(&[("migrate", (step, 1)), ("app", (app, 1))].into(), secret);
         request.services.get_mut("migrate").unwrap().policies.pre_start_of = Some("app".to_owned());
-        deploy(sim, request)
+        let id = sim.apply(0, request).expect("the deployment is admitted");
+        let (_, release) = sim.release_of(id).expect("the release is stored");
+        if matches!(release.snapshot, SnapshotState::Pending { .. }) {
+            report_snapshot(sim, None);
+        }
+        finish(sim, id)
     };
 
     for (app, runs) in [(old, 1), (old, 1), (new, 2)] {
