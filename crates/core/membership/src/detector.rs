@@ -331,7 +331,7 @@ impl Membership {
         };
 
         let target = probe.target;
-        let relay_failures = probe.relay_results as usize;
+        let relay_failures = probe.relay_results;
         let reporters = probe.reporters.clone();
         let is_connecting = self.links.is_connecting_within(&target, now, timeout);
         if is_connecting || now < self.detector.grace_until {
