@@ -229,7 +229,7 @@ async fn receive(
         match responses.next().await? {
             SessionFrame::Data(bytes) => write(&bytes).or_fail(Exit::Failed, context)?,
             SessionFrame::Stderr(text) => {
-                warnings.extend(String::from_utf8_lossy(&text).lines().map(sanitize))
+                warnings.extend(String::from_utf8_lossy(&text).lines().map(sanitize));
             }
             SessionFrame::Exit(_) => return Ok(()),
             SessionFrame::Failed(reason) => {

@@ -188,10 +188,10 @@ impl Score {
             match history.bad(probation.ejection).trailing_zeros() {
                 0 => {
                     history.probation =
-                        Some(Probation::new(probation.ejection, probation.trials, now))
+                        Some(Probation::new(probation.ejection, probation.trials, now));
                 }
                 1..TRIALS => {
-                    history.probation = Some(Probation { next_trial_at: now, ..probation })
+                    history.probation = Some(Probation { next_trial_at: now, ..probation });
                 }
                 TRIALS.. => self.release(&mut history),
             }

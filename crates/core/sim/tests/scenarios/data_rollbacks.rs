@@ -12,7 +12,7 @@ fn start_release(sim: &mut Sim, secret: RequestId) -> (RequestId, Vec<SpecId>) {
     let specs = ServiceSpecs::from(["db", "worker"].map(|name| {
         let full_name = format!("{PROJECT}-{name}");
         let builder = new_spec(&full_name).project(PROJECT).volume(name).configure(|descriptor| {
-            descriptor.project.version = name.parse().unwrap();
+            descriptor.project.version = name.parse().expect("a valid version");
             descriptor.service = Some(conduct_model::ServiceInfo::named(name));
             descriptor.lifecycle.can_overlap = false;
             descriptor.depends_on.extend((name == "worker").then(|| "db".to_owned()));
@@ -24,7 +24,10 @@ fn start_release(sim: &mut Sim, secret: RequestId) -> (RequestId, Vec<SpecId>) {
     }));
     sim.run(secs(2));
     let request = sim.release_request(&specs, secret);
-    (sim.apply(0, request).unwrap(), specs.values().map(|(spec, _)| *spec).collect())
+    (
+        sim.apply(0, request).expect("the deployment is admitted"),
+        specs.values().map(|(spec, _)| *spec).collect(),
+    )
 }
 
 /// Returns a project whose second release waits for its snapshot, and the specs of both releases.

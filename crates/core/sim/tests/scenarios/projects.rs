@@ -56,7 +56,7 @@ pub(crate) fn report_snapshot(sim: &mut Sim, failure: Option<&str>) {
         })
     };
     sim.until(secs(30), "a snapshot is due", |world| pending(world).is_some());
-    let (node, project, record, volumes) = pending(sim).unwrap();
+    let (node, project, record, volumes) = pending(sim).expect("a snapshot is due");
     let sources = volumes.into_iter().map(|id| (id.name, DataSource::Snapshot("latest".into())));
     let outcome = match failure {
         Some(reason) => Err(reason.to_owned()),

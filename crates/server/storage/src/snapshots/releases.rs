@@ -62,7 +62,7 @@ async fn take_and_record(app: App, project: ProjectName, record: RequestId, rele
             match take(&app, &project, &release).await {
                 Ok(taken) => return Ok(taken),
                 Err(error) => {
-                    tracing::warn!(%project, error, "could not take a snapshot for a release")
+                    tracing::warn!(%project, error, "could not take a snapshot for a release");
                 }
             }
             sleep(RETRY_DELAY).await;

@@ -415,7 +415,7 @@ async fn run_session(
             timeout(IDLE_TIMEOUT, writer.write_all(&frame.encode())).await??;
             writer.flush().await?;
         }
-        io::Result::Ok(writer.shutdown().await?)
+        writer.shutdown().await
     };
     let work = async move {
         let result = work(Frames(input, Vec::new()), output.clone()).await;
