@@ -5,7 +5,6 @@
 //! each archive as `Data` frames and an empty one, and the node responds with `Exit(0)`. Later
 //! archives are incremental. The client's `Exit(0)` completes the copy. Anything else discards it.
 
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
