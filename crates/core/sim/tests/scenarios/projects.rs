@@ -827,6 +827,7 @@ fn a_pre_start_step_gets_the_volume_of_its_service_and_runs_only_for_a_new_versi
             sim.release_request(&[("migrate", (step, 1)), ("app", (app, 1))].into(), secret);
         request.services.get_mut("migrate").unwrap().policies.pre_start_of = Some("app".to_owned());
         let id = sim.apply(0, request).expect("the deployment is admitted");
+        sim.until(secs(10), "the release is stored", |world| world.release_of(id).is_some());
         let (_, release) = sim.release_of(id).expect("the release is stored");
         if matches!(release.snapshot, SnapshotState::Pending { .. }) {
             report_snapshot(sim, None);
