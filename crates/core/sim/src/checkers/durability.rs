@@ -47,8 +47,10 @@ struct AcknowledgedIsDurable {
     /// Specs that were unloaded because an operator removed their project, each with the time of
     /// its first unload.
     taken_down: SortedMap<SpecId, SimTime>,
-    /// When each node's disk last stopped failing, or `None` while it is failing.
-    disk_recoveries: SortedMap<usize, Option<SimTime>>,
+    /// The generation of each daemon that currently reports a failing disk.
+    failing_disks: SortedMap<usize, u32>,
+    /// When each node last reported a failing disk.
+    disk_failed_at: SortedMap<usize, SimTime>,
 }
 
 /// Maximum time for a newly loaded spec to become known to all nodes on a healthy network.
@@ -67,13 +69,7 @@ impl Checker for AcknowledgedIsDurable {
         {
             self.taken_down.entry(spec).or_insert(world.now);
         }
-        if let Fact::Published(event) = fact {
-            match event.kind {
-                EventKind::DiskFailing => _ = self.disk_recoveries.insert(node, None),
-                EventKind::DiskRecovered => _ = self.disk_recoveries.insert(node, Some(world.now)),
-                _ => {}
-            }
-        }
+        self.track_failing_disks(world, node, fact);
 
         let Fact::Responded(id, Reply::Acknowledged { .. }) = fact else {
             return None;
@@ -112,9 +108,8 @@ impl Checker for AcknowledgedIsDurable {
         let has_second_voter = peers.any(|other| {
             let is_up = other != node && world.machines[other].is_up();
             let is_voter = voters.contains(&world.machines[other].key());
-            let could_write = self.disk_recoveries.get(&other).is_none_or(|recovered_at| {
-                recovered_at.is_some_and(|at| at < operation.started_at)
-            });
+            let could_write =
+                self.disk_failed_at.get(&other).is_none_or(|at| *at < operation.started_at);
             is_up && is_voter && could_write && !world.views.of(other).quarantined
         });
         if !has_second_voter {
@@ -138,6 +133,20 @@ impl Checker for AcknowledgedIsDurable {
 }
 
 impl AcknowledgedIsDurable {
+    fn track_failing_disks(&mut self, world: &World, node: usize, fact: &Fact<'_>) {
+        let generation = |node: usize| world.machines[node].generation;
+        self.disk_failed_at.extend(self.failing_disks.keys().map(|node| (*node, world.now)));
+        // A restarted daemon does not report that the disk has recovered.
+        self.failing_disks.retain(|node, reporter| generation(*node) == *reporter);
+
+        let Fact::Published(event) = fact else { return };
+        match event.kind {
+            EventKind::DiskFailing => _ = self.failing_disks.insert(node, generation(node)),
+            EventKind::DiskRecovered => _ = self.failing_disks.remove(&node),
+            _ => {}
+        }
+    }
+
     /// Whether the state restored from `disk` alone reflects the operation.
     fn is_on_disk(&mut self, world: &World, disk: usize, operation: &Operation) -> bool {
         let machine = &world.machines[disk];
