@@ -98,7 +98,7 @@ impl Node {
             | Message::Fetch(_)
             | Message::FetchResponse(_)
             | Message::Outdated
-            | Message::Exited(_)
+            | Message::Exited(..)
             | Message::Edit(..)
             | Message::ConfirmRequest(_)
             | Message::ConfirmResponse(_)
@@ -195,10 +195,19 @@ impl Node {
         let may_write = self
             .is_own_record(&RecordKey::Node(self.shared.me, NodeRecordKind::Report))
             && !self.needs_new_writer
-            && !self.shared.persistence.is_failing()
             && !self.shared.persistence.is_backlog_full();
+        let is_failing = self.shared.persistence.is_failing();
         let bytes = codec::encode(&report).len();
-        if !is_new || !may_write || !self.report_limits.admit(self.shared.now.time, node, bytes) {
+        if !is_new
+            || !(may_write || is_failing)
+            || !self.report_limits.admit(self.shared.now.time, node, bytes)
+        {
+            return;
+        }
+        if is_failing {
+            if let (Report::Instances(_, instances), false) = (&report, is_core) {
+                self.announce_agent_exits(node, &key, instances);
+            }
             return;
         }
 

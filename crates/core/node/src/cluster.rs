@@ -164,10 +164,13 @@ type ArchivePrefix = [u8; 12];
 /// spec's records, so this separate list is needed to recognize a retried request.
 pub(crate) type Unloads = Vec<UnloadEntry>;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct UnloadEntry {
     pub request: RequestId,
     pub spec: SpecId,
+    /// The load requests that it has undone. Another attempt of one may still be on a partitioned node.
+    pub loads: SortedSet<RequestId>,
+    pub at: WallTime,
 }
 
 /// A kind of named, replicated record that operators can set, such as an access token. Conflicting

@@ -5,7 +5,9 @@
 use std::sync::Arc;
 
 use conduct_membership::{Input as MembershipInput, RestartResponse};
-use conduct_model::{Digest, NodeKey, ProjectName, RequestId, SortedMap, SpecId, WallTime};
+use conduct_model::{
+    Digest, NodeKey, ProjectName, RequestId, SortedMap, SortedSet, SpecId, WallTime,
+};
 use conduct_scheduler::{
     InstanceState, RolloutEnd, RolloutRequest, ScaleChange, Schedule, SchedulerInput,
     SchedulerMessage,
@@ -590,7 +592,8 @@ impl Node {
                 .shared
                 .read::<Unloads>(&RecordKey::Node(self.shared.me, NodeRecordKind::Unloads));
             let mut unloads = known.map_or_else(Unloads::new, |known| Unloads::clone(&known));
-            unloads.push(UnloadEntry { request, spec });
+            let loads = self.load_requests(spec);
+            unloads.push(UnloadEntry { request, spec, loads, at: self.shared.now.wall });
             unloads.drain(..unloads.len().saturating_sub(UNLOADS_MAX));
             self.write_own_record(NodeRecordKind::Unloads, unloads);
         }
@@ -604,16 +607,51 @@ impl Node {
     /// node that handled that attempt. A node's writes replicate in order, so a quorum that has
     /// this write also has the unload.
     fn find_previous_unload(&self, request: RequestId, spec: SpecId) -> Option<WriteId> {
-        let unloaded = UnloadEntry { request, spec };
-        let members = self.shared.membership.members();
-        let keys = members.map(|member| RecordKey::Node(member.key, NodeRecordKind::Unloads));
-        let mut records = keys.filter_map(|key| self.shared.state.get(&key));
-        let record = records.find(|record| {
-            let unloads = self.shared.payload::<Unloads>(record);
-            unloads.is_some_and(|unloads| unloads.contains(&unloaded))
+        let (record, _) = self.recent_unloads().find(|(_, unloads)| {
+            unloads.iter().any(|unload| (unload.request, unload.spec) == (request, spec))
         })?;
-        let writer = record.id().writer;
+        let writer = record.writer;
         Some(WriteId::new(writer, self.shared.state.vector().get(writer)))
+    }
+
+    /// Returns each member's latest unloads, with the write that lists them.
+    fn recent_unloads(&self) -> impl Iterator<Item = (WriteId, Arc<Unloads>)> {
+        self.shared.membership.members().filter_map(|member| {
+            let key = RecordKey::Node(member.key, NodeRecordKind::Unloads);
+            let record = self.shared.state.get(&key)?;
+            Some((record.id(), self.shared.payload(record)?))
+        })
+    }
+
+    fn load_requests(&self, spec: SpecId) -> SortedSet<RequestId> {
+        let records = self.shared.state.loads(spec).iter();
+        records
+            .filter_map(|record| Some(self.shared.payload::<LoadedSpec>(record)?.request))
+            .collect()
+    }
+
+    pub(crate) fn unload_again(&mut self, spec: SpecId) {
+        if self.must_unload_again(spec) {
+            self.unload_unconfirmed(spec);
+        }
+    }
+
+    /// Returns whether this node must remove an unused spec, because its only loads are earlier attempts
+    /// of requests that an unload has undone.
+    pub(crate) fn must_unload_again(&self, spec: SpecId) -> bool {
+        let records = self.shared.state.loads(spec);
+        let is_undone = |record: &Arc<Record>| {
+            let Some(load) = self.shared.payload::<LoadedSpec>(record) else { return false };
+            let undoes = |unload: &UnloadEntry| {
+                unload.spec == spec && unload.loads.contains(&load.request) && load.at <= unload.at
+            };
+            self.recent_unloads().any(|(_, unloads)| unloads.iter().any(undoes))
+        };
+        !records.is_empty()
+            && records.iter().all(is_undone)
+            && self.requested_scale(spec).is_none_or(|scale| scale.count == 0)
+            && self.instance_count(spec) == 0
+            && self.write_rejection().is_none()
     }
 
     /// Counts a spec's instances that are running or assigned to a node.

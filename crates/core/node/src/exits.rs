@@ -1,6 +1,7 @@
 //! Route withdrawal for a node with a failing disk. Such a node asks a voter to replicate its status.
 //! If no voter does, or the node could not even join, it tells each peer directly which of its
-//! instances have exited. Peers stop routing to them, and persist nothing.
+//! instances have exited. Peers stop routing to them, and persist nothing. A voter with a failing disk
+//! does the same for the agents that report to it.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use conduct_model::{NodeKey, SortedSet, TimeSpan};
 use conduct_scheduler::{Cause, InstanceState};
 use conduct_state::{NodeRecordKind, RecordKey};
 
-use crate::cluster::{ListedInstance, PAGES};
+use crate::cluster::{InstancePage, ListedInstance, PAGES};
 use crate::messages::{Exits, Message};
 use crate::node::Node;
 use crate::withdrawals::ExitAnnouncer;
@@ -35,9 +36,38 @@ impl Node {
         }
 
         announcer.send_at = Some(now + RESEND_INTERVAL);
-        let message = Message::Exited(announcer.exits.clone());
+        let exits = announcer.exits.clone();
+        self.broadcast_exits(self.shared.me, exits);
+    }
+
+    /// Announces the instances that are ready according to the replicated page `key` of an agent, but
+    /// have stopped according to its newer report. The agent repeats that report until it is replicated.
+    pub(crate) fn announce_agent_exits(
+        &mut self,
+        agent: NodeKey,
+        key: &RecordKey,
+        reported: &InstancePage,
+    ) {
+        let Some(replicated) = self.shared.read::<InstancePage>(key) else { return };
+        let key = |listed: &ListedInstance| (listed.id(), listed.started_at);
+        let running = reported.iter().filter(|listed| {
+            !matches!(listed.scheduled.state, InstanceState::Stopping | InstanceState::Ended(_))
+        });
+        let running = Exits::from_iter(running.map(key));
+
+        let ready = replicated.iter().filter(|listed| listed.is_ready()).map(key);
+        let exits = Exits::from_iter(ready.filter(|instance| !running.contains(instance)));
+        if !exits.is_empty() {
+            self.handle_exits(agent, &exits);
+            self.broadcast_exits(agent, exits);
+        }
+    }
+
+    fn broadcast_exits(&mut self, host: NodeKey, exits: Exits) {
+        let message = Message::Exited(host, exits);
         let members = self.shared.membership.members().map(|member| member.key);
-        let peers = members.filter(|peer| *peer != self.shared.me && self.shared.is_live(peer));
+        let peers = members
+            .filter(|peer| ![self.shared.me, host].contains(peer) && self.shared.is_live(peer));
         for peer in peers.collect::<Vec<_>>() {
             self.announce_address(peer);
             self.shared.send(peer, Delivery::Stream, &message);
@@ -59,26 +89,26 @@ impl Node {
         exited.map(|listed| (listed.id(), listed.started_at)).collect()
     }
 
-    /// Stops routing to instances of `from`, until the next version of its instance list arrives or
+    /// Stops routing to instances of `host`, until the next version of its instance list arrives or
     /// the announcement expires.
-    pub(crate) fn handle_exits(&mut self, from: NodeKey, exits: &Exits) {
-        self.exits_expire_at.insert(from, self.shared.now.time + ANNOUNCEMENT_TTL);
+    pub(crate) fn handle_exits(&mut self, host: NodeKey, exits: &Exits) {
+        self.exits_expire_at.insert(host, self.shared.now.time + ANNOUNCEMENT_TTL);
 
         let is_stale = |listed: &ListedInstance| {
             listed.is_ready() && exits.contains(&(listed.id(), listed.started_at))
         };
-        let stale = self.shared.cluster.instances_on(&from).filter(|listed| is_stale(listed));
+        let stale = self.shared.cluster.instances_on(&host).filter(|listed| is_stale(listed));
         let pages: SortedSet<u8> = stale.map(|listed| ListedInstance::page(listed.id())).collect();
 
         for page in pages {
-            let current = self.shared.cluster.instances_on_page(&from, page);
+            let current = self.shared.cluster.instances_on_page(&host, page);
             let patched = current.map(|listed| ListedInstance {
                 is_check_failing: listed.is_check_failing || is_stale(listed),
                 ..listed.clone()
             });
             let patched = Arc::new(patched.collect());
             self.revision += 1;
-            let change = self.shared.cluster.set_instances(from, page, Some(patched));
+            let change = self.shared.cluster.set_instances(host, page, Some(patched));
             self.propagate_change(change, true);
         }
     }

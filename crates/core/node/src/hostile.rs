@@ -113,7 +113,7 @@ impl Node {
         }
         let exits = self.shared.cluster.instances_on(&victim);
         let exits = exits.map(|listed| (listed.id(), listed.started_at)).collect();
-        messages.extend([Message::Exited(exits), Message::Outdated]);
+        messages.extend([Message::Exited(victim, exits), Message::Outdated]);
         messages
     }
 

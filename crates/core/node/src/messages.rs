@@ -95,8 +95,9 @@ pub(crate) enum Message {
     Fetch(VersionVector),
     /// `None` if the writes are no longer in the log of recent writes.
     FetchResponse(Option<Delta>),
-    /// The sender's instances that have exited, although it cannot update its instance list.
-    Exited(Exits),
+    /// Instances that have exited on a node whose instance list cannot be updated. The sender is that
+    /// node, or a voter on behalf of an agent.
+    Exited(NodeKey, Exits),
     Edit(RequestId, EditMessage),
 }
 

@@ -571,6 +571,7 @@ impl Node {
                         self.shared.reply(client, request, reply);
                     }
                 }
+                Work::UnloadAgain(spec) => self.unload_again(spec),
                 Work::RequestTimedOut(request, disks) => {
                     self.handle_request_timeout(request, disks);
                 }
@@ -865,7 +866,7 @@ impl Node {
             }
             Message::Report { .. } => {}
             Message::Withdrawn(withdrawal) => self.handle_withdrawal(from, withdrawal),
-            Message::Exited(exits) => self.handle_exits(from, &exits),
+            Message::Exited(host, exits) => self.handle_exits(host, &exits),
             Message::Lease(name, message) => {
                 self.leases.handle_message(&mut self.shared, from, &name, message);
             }

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::{
     ArchivePage, Change, Claim, Drain, FinishedRollout, InstancePage, ListedInstance, LoadedSpec,
-    NodeReport, Object, PAGES, REQUEST_KINDS, Recovery, Revocation, Secret, digests,
+    NodeReport, Object, PAGES, REQUEST_KINDS, Recovery, Revocation, Secret, Unloads, digests,
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
@@ -34,7 +34,7 @@ use crate::node::{Node, OwnRecords, ReportState};
 use crate::persistence::{AfterWrite, Entry};
 use crate::quorum_reads::Reader;
 use crate::scales::loads_of;
-use crate::shared::Shared;
+use crate::shared::{Shared, Work};
 use crate::sync::DELTA_BYTES_MAX;
 
 /// How long the states before an instance's launch stay unreplicated. Most are superseded by then.
@@ -222,6 +222,24 @@ impl Node {
     // Change propagation.
 
     fn handle_record_change(&mut self, Changed { key, before, after }: Changed) {
+        let existed = match key {
+            RecordKey::Spec(spec) if self.shared.cluster.is_loaded(&spec) => true,
+            // Clients never see such a spec, because it is removed before this input is finished.
+            RecordKey::Spec(spec) if self.must_unload_again(spec) => {
+                return self.shared.work.push_back(Work::UnloadAgain(spec));
+            }
+            RecordKey::Spec(_) => false,
+            // The late attempt of a load can also arrive just before the unload.
+            RecordKey::Node(_, NodeRecordKind::Unloads) => {
+                let unloads = self.shared.read::<Unloads>(&key).unwrap_or_default();
+                self.shared
+                    .work
+                    .extend(unloads.iter().map(|unload| Work::UnloadAgain(unload.spec)));
+                before.is_some()
+            }
+            _ => before.is_some(),
+        };
+
         self.revision += 1;
         let change = self.decode_record(&key, after.as_ref(), true);
         if let RecordKey::Node(node, NodeRecordKind::Instances(_) | NodeRecordKind::Archives(_)) =
@@ -236,7 +254,7 @@ impl Node {
 
         // An owner must step down before it acts on a record that it does not understand.
         self.update_scheduler_unsupported();
-        self.propagate_change(change, before.is_some());
+        self.propagate_change(change, existed);
         self.shared.crashes.end_record();
     }
 

@@ -62,6 +62,8 @@ pub(crate) enum Work {
     Edit(RequestId),
     /// The quorum read that precedes an unload has completed.
     Unload(ClientHandle, RequestId, SpecId),
+    /// Remove the spec if its only loads are late attempts that an unload has missed.
+    UnloadAgain(SpecId),
 }
 
 /// The request, spec and instance that an event refers to.

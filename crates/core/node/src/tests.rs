@@ -291,7 +291,7 @@ fn writes_from_non_members_are_ignored() {
 fn announced_exits_expire_unless_they_are_repeated() {
     let mut driver = Driver::member();
     let listed = forged_instance(InstanceId::from_u128(1), SpecId::plain(Digest::of(b"web")));
-    let announcement = packet(&Message::Exited([(listed.id(), listed.started_at)].into()));
+    let announcement = packet(&Message::Exited(key(2), [(listed.id(), listed.started_at)].into()));
     let page =
         RecordKey::Node(key(2), NodeRecordKind::Instances(ListedInstance::page(listed.id())));
     let mut peer_state = State::new(key(2), WriterId::from_u64(99));

@@ -149,12 +149,15 @@ fn find_stale_route(world: &World, exited_at: SimTime, on: usize, id: InstanceId
                 && !world.views.of(voter).routes_to(id)
                 && !world.were_connected(*node, voter, since)
         };
-        // The voter needs a working disk to publish the reports.
-        let can_write = |voter: usize| {
-            world.machines[voter].is_up() && world.machines[voter].disk.fault == DiskFault::None
+        // A voter with a failing disk announces the exits of agents, once it has noticed the failure.
+        let can_publish = |voter: usize| match world.machines[voter].disk.fault {
+            _ if !world.machines[voter].is_up() => false,
+            DiskFault::None => true,
+            DiskFault::Stalled(_) => false,
+            _ => world.is_agent(on),
         };
 
-        (!is_relayed || voters.clone().any(can_write) && !voters.any(is_partitioned))
+        (!is_relayed || voters.clone().any(can_publish) && !voters.any(is_partitioned))
             && !is_unaware
             && (!view.quarantined || *node == on)
             && world.machines[*node].was_up_since(since)

@@ -3,7 +3,7 @@
 
 use conduct_model::SpecId;
 use conduct_node::{Command, CommandRejection, Reply};
-use conduct_sim::{Pause, Request, Sim, SimTime, millis, new_spec, secs};
+use conduct_sim::{DiskFault, Pause, Request, Sim, SimTime, World, millis, new_spec, secs};
 
 fn add_agents(sim: &mut Sim, count: usize) -> Vec<usize> {
     let agents = (0..count).map(|_| sim.add_agent()).collect();
@@ -101,6 +101,24 @@ fn agent_reports_arrive_while_any_voter_is_reachable() {
         sim.heal();
         sim.until_ready(web, 4, secs(20));
         sim.run(secs(70));
+    }
+}
+
+#[test]
+fn routes_to_an_agents_exited_instance_are_withdrawn_while_no_voter_can_write() {
+    let mut sim = Sim::with_seed(3).start();
+    let agent = add_agents(&mut sim, 2)[0];
+    let web = sim.load(new_spec("web").scale(5));
+    sim.run(secs(2));
+    let (_, instance) = sim.instances_on(&[agent], web)[0];
+    (0..3).for_each(|voter| sim.set_disk_fault(voter, DiskFault::Broken));
+    sim.kill_instance(agent, instance);
+
+    let is_withdrawn = |world: &World| (0..5).all(|node| !world.views.of(node).routes_to(instance));
+    sim.until(secs(2), "no node routes to the instance", is_withdrawn);
+    for _ in 0..30 {
+        sim.run(secs(1));
+        assert!(is_withdrawn(&sim), "{}", sim.timeline());
     }
 }
 

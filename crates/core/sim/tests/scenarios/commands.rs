@@ -123,6 +123,31 @@ fn load_survives_concurrent_unload() {
 }
 
 #[test]
+fn an_unloaded_spec_stays_gone_when_the_first_attempt_of_its_load_arrives() {
+    let mut sim = Sim::with_seed(3).start();
+    let web = sim.add_spec(new_spec("web"));
+    sim.partition(&[2], &[0, 1]);
+    let load = sim.request(2, web, Request::Load);
+    sim.run(secs(1));
+    assert!(sim.has_spec(2, web));
+    sim.resend(load, 0);
+    assert_eq!(sim.wait_for(load), Outcome::Ok);
+    sim.run(secs(1));
+    sim.ok(0, web, Request::Unload);
+    sim.run(secs(15));
+
+    let added = sim.events("specAdded");
+    sim.heal();
+    sim.run(secs(15));
+    assert!((0..3).all(|node| !sim.has_spec(node, web)));
+    assert_eq!(sim.events("specAdded"), added);
+
+    sim.ok(2, web, Request::Load);
+    sim.run(secs(2));
+    assert!((0..3).all(|node| sim.has_spec(node, web)));
+}
+
+#[test]
 fn concurrent_loads_of_one_spec_are_deduplicated() {
     let mut sim = Sim::with_seed(4).start();
     let web = sim.add_spec(new_spec("web"));
