@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
+use std::time::{Duration, SystemTime};
 
 use conduct_tests::images::{self, Registry};
 use conduct_tests::tools::have;
@@ -122,6 +123,20 @@ impl MeteringProxy {
 
 #[test]
 fn an_update_replaces_a_layer_whose_only_copy_is_corrupt() {
+    deploy_corrupt_layer("shop");
+}
+
+#[test]
+fn a_new_service_replaces_a_layer_whose_only_copy_is_corrupt() {
+    deploy_corrupt_layer("new");
+}
+
+#[test]
+fn a_stopped_service_replaces_a_layer_whose_only_copy_is_corrupt() {
+    deploy_corrupt_layer("idle");
+}
+
+fn deploy_corrupt_layer(project: &str) {
     if !have_tools() {
         return;
     }
@@ -142,9 +157,11 @@ fn an_update_replaces_a_layer_whose_only_copy_is_corrupt() {
     let digest = large_digest(&layout);
     let blob =
         large_files(node, "archives").into_iter().find(|path| path.ends_with(&digest)).unwrap();
-    fs::File::options().write(true).open(&blob).unwrap().write_all(b"damage").unwrap();
+    let mut file = fs::File::options().write(true).open(&blob).unwrap();
+    file.write_all(b"damage").unwrap();
+    file.set_modified(SystemTime::now() - Duration::from_hours(1)).unwrap();
 
-    run(&mut apply(node, "shop", &new, 1)).ok();
+    run(&mut apply(node, project, &new, 1)).ok();
     assert!(!fs::read(&blob).unwrap().starts_with(b"damage"));
 }
 

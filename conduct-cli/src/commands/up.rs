@@ -89,7 +89,7 @@ pub(crate) struct Args {
         ]
     )]
     import_from_docker: Option<String>,
-    /// Take a snapshot of all volumes first, even without copy-on-write, which can pause services
+    /// Take and store a snapshot of all volumes first. Without copy-on-write, this can pause services
     #[arg(long)]
     snapshot: bool,
     /// Do not take a snapshot before a release that may migrate data
@@ -387,16 +387,21 @@ async fn move_from_docker<'p>(
     result
 }
 
-/// Loads the services that the cluster lacks, and unpacks the images that replace running ones.
+/// Loads the services that the cluster lacks, unpacks the images that replace running ones, and
+/// checks those that start anew.
 async fn load_and_unpack(plan: &Plan<'_>, session: &mut Session<'_>) -> Result<(), Error> {
     for step in plan.steps.iter().filter(|step| !step.is_loaded) {
         upload::load_with_retries(&step.archive, &step.configuration, &step.service.name, session)
             .await?;
     }
 
-    let replaced = plan.steps.iter().filter(|step| step.action == ServiceAction::Replace);
+    let starting = plan.steps.iter().filter(|step| match step.action {
+        ServiceAction::Create | ServiceAction::Replace => true,
+        ServiceAction::Scale | ServiceAction::Retry => step.old_instances.is_empty(),
+        ServiceAction::Update | ServiceAction::Keep => false,
+    });
     let images =
-        replaced.map(|step| (&*step.service.name, &*step.id, step.service.update.stops_first));
+        starting.map(|step| (&*step.service.name, &*step.id, step.service.update.stops_first));
     layers::unpack(images.collect(), session).await
 }
 

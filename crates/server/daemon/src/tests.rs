@@ -42,7 +42,7 @@ use conduct_observe::support::Diagnostics;
 use conduct_state::golden::{Golden, Rules};
 use conduct_storage::images::access::PushedImage;
 use conduct_storage::images::disks::MeasureDisk;
-use conduct_storage::images::unpack::Unpack;
+use conduct_storage::images::unpack::{Unpack, VerifyLayers};
 use conduct_storage::snapshots::bucket::UseBucket;
 use conduct_storage::snapshots::credentials::CredentialsRequest;
 use conduct_storage::snapshots::offsite_status::{OffsiteRecord, OffsiteSettings};
@@ -135,6 +135,7 @@ fn add_requests(golden: &mut Golden) {
         ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine AnnounceSource InjectFault
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots IsServing ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
+        VerifyLayers
     }
     golden.add_json::<JoinRequest>("request to join");
     golden.add_json::<Result<JoinResponse, String>>("response to join");

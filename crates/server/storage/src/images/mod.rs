@@ -37,6 +37,7 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.add_extension(Arc::new(StagingArea::new(&setup.app.settings.state_dir, transfers)));
     setup.add_extension(Arc::new(unpack::Tasks::default()));
     setup.peers.register::<unpack::Unpack>();
+    setup.peers.register::<unpack::VerifyLayers>();
     setup.peers.register::<disks::MeasureDisk>();
     setup.task("image-cleanup", sweep_periodically);
     setup.task("mirror-images", unpack::prefetch_for_failover);

@@ -20,7 +20,7 @@ use conduct_base::peer_access::is_same_service;
 use conduct_base::peers::{PeerRequest, query_nodes, reachable};
 use conduct_base::route::Route;
 use conduct_io::tasks::{lock, spawn_blocking, spawn_once};
-use conduct_model::runtime::ComponentKind;
+use conduct_model::runtime::{ComponentKind, Descriptor};
 use conduct_model::{Blob, Digest, SortedMap, SpecId, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, NodeType, Reply, View};
@@ -36,6 +36,10 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node caches the result of unpacking images. Clients poll until all nodes have
 /// finished, so a node that finishes early is asked for its result repeatedly.
 const RESULT_TTL: Duration = Duration::from_secs(30);
+/// How long a deployment waits for a node to verify the layers of a service that does not run.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A layer is verified when it is received, and not again for this long.
+const NEW_LAYER_AGE_MAX: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Base timeout for receiving a spec's metadata and image layers. It is extended by the time that
 /// the layers take to transfer at `BYTES_PER_SECOND_MIN`.
@@ -77,8 +81,12 @@ async fn unpack(
 
     let specs = view.specs.values().filter(|spec| is_same_service(spec, new));
     let running: Vec<_> = specs.flat_map(|spec| &spec.assigned).collect();
-    let may_move = !running.is_empty()
-        && descriptor.volumes.local.is_empty()
+    if running.is_empty() {
+        let is_intact = has_intact_copy(&app, &view, spec_id).await;
+        return if is_intact { Ok(Json(response)) } else { Err(image_lost(descriptor)) };
+    }
+
+    let may_move = descriptor.volumes.local.is_empty()
         && (query.stops_first || !descriptor.lifecycle.can_overlap);
     // An agent may only fetch the images of its own services.
     let nodes = reachable(&view, |node, member| {
@@ -98,13 +106,73 @@ async fn unpack(
 
     // The busy nodes keep waiting for the layers, and continue once the client has provided them.
     if !response.busy.is_empty() && new.installations.is_empty() {
-        let text = format!(
-            "no node has an intact copy of the image of {}\ndeploy it again to upload the image",
-            descriptor.display_name()
-        );
-        return Err(ApiError::new(StatusCode::CONFLICT, LAYERS_MISSING, text));
+        return Err(image_lost(descriptor));
     }
     Ok(Json(response))
+}
+
+fn image_lost(descriptor: &Descriptor) -> ApiError {
+    let text = format!(
+        "no node has an intact copy of the image of {}\ndeploy it again to upload the image",
+        descriptor.display_name()
+    );
+    ApiError::new(StatusCode::CONFLICT, LAYERS_MISSING, text)
+}
+
+/// Checks the stored images of a service that does not run, one node at a time. They cannot be
+/// unpacked in advance, because the service's nodes are not chosen yet. A node that does not respond
+/// in time is assumed to have an intact copy.
+async fn has_intact_copy(app: &App, view: &View, spec: SpecId) -> bool {
+    let core_holders = |view: &View| {
+        let nodes = view.specs.get(&spec).into_iter().flat_map(|spec| &spec.installations);
+        Vec::from_iter(nodes.copied().filter(|node| !view.is_agent(*node)))
+    };
+    let holders = core_holders(view);
+    for node in &holders {
+        let response = timeout(VERIFY_TIMEOUT, app.call(*node, VerifyLayers { spec })).await;
+        if !matches!(response, Ok(Ok(false))) {
+            return true;
+        }
+    }
+
+    // The client uploads only what this node lists as lost. A new spec has no holders yet.
+    let mut views = app.node.views();
+    let is_lost = |view: &Arc<View>| core_holders(view).is_empty();
+    holders.is_empty() || timeout(LONG_POLL_TIMEOUT, views.wait_for(is_lost)).await.is_err()
+}
+
+/// Request to delete the corrupt layers of a spec. The response is whether all layers are intact.
+#[derive(Serialize, Deserialize)]
+pub struct VerifyLayers {
+    spec: SpecId,
+}
+
+impl PeerRequest for VerifyLayers {
+    const NAME: &'static str = "verifyLayers";
+    type Response = bool;
+
+    async fn handle(self, app: &App, _: Sender) -> anyhow::Result<bool> {
+        let view = app.node.latest_view();
+        let descriptor = view.specs.get(&self.spec).and_then(|spec| spec.descriptor.as_ref());
+        let descriptor = descriptor.context("the node cannot read the release")?;
+        let archives = app.extension::<Transfers>().archives();
+        let is_new = |digest: &Digest| {
+            let age = || archives.path(*digest)?.metadata().ok()?.modified().ok()?.elapsed().ok();
+            age().is_some_and(|age| age < NEW_LAYER_AGE_MAX)
+        };
+        let digests = descriptor.layers.iter().map(|layer| layer.digest);
+        Ok(find_lost(app, digests.filter(|digest| !is_new(digest)).collect()).await?.is_empty())
+    }
+}
+
+/// Returns the layers that are missing or corrupt, and deletes the corrupt ones.
+async fn find_lost(app: &App, mut digests: Vec<Digest>) -> anyhow::Result<Vec<Digest>> {
+    let transfers = Transfers::clone(app.extension::<Transfers>());
+    let verify = move || {
+        digests.retain(|digest| transfers.verified_path(*digest).is_none());
+        digests
+    };
+    Ok(spawn_blocking(verify).await?)
 }
 
 /// Waits until the nodes that run a service have unpacked the images of its new spec.
@@ -260,14 +328,8 @@ async fn fetch_and_unpack(app: App, spec: SpecId) -> anyhow::Result<()> {
     };
 
     let Err(error) = fetch(Vec::new()).await? else { return Ok(()) };
-    // Verification deletes corrupt layers. Retry once another node or the client has replaced them.
-    let transfers = Transfers::clone(app.extension::<Transfers>());
-    let digests: Vec<Digest> = descriptor.layers.iter().map(|layer| layer.digest).collect();
-    let lost = spawn_blocking(move || {
-        Vec::from_iter(
-            digests.into_iter().filter(|digest| transfers.verified_path(*digest).is_none()),
-        )
-    })
-    .await?;
+    // Retry once another node or the client has replaced the corrupt layers.
+    let lost =
+        find_lost(&app, descriptor.layers.iter().map(|layer| layer.digest).collect()).await?;
     Ok(if lost.is_empty() { Err(error) } else { fetch(lost).await? }?)
 }

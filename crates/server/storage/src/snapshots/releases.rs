@@ -1,5 +1,6 @@
 //! Takes the snapshot that a release waits for. The project's owner asks each node for its volumes.
-//! With copy-on-write, a node responds once the snapshot is created, and stores it afterward.
+//! With copy-on-write, a node responds once the snapshot is created, and stores it afterward,
+//! unless the user has asked for the snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +95,7 @@ async fn take(app: &App, project: &ProjectName, release: &Release) -> SnapshotOu
 
     let started_at = clock::wall();
     let requests = groups.into_iter().map(async |(node, volumes)| {
-        let taken_at = request(app, node, volumes.clone())
+        let taken_at = request(app, node, CaptureVolumes { volumes: volumes.clone(), is_required })
             .await
             .map_err(|error| format!("{} on {}: {error:#}", volumes[0], host_of(&view, node)))?;
         let source = DataSource::Snapshot(Timestamp(taken_at).to_string().into());
@@ -103,9 +104,9 @@ async fn take(app: &App, project: &ProjectName, release: &Release) -> SnapshotOu
     Ok((started_at, try_join_all(requests).await?.into_iter().flatten().collect()))
 }
 
-async fn request(app: &App, node: NodeKey, volumes: Vec<VolumeId>) -> anyhow::Result<WallTime> {
+async fn request(app: &App, node: NodeKey, capture: CaptureVolumes) -> anyhow::Result<WallTime> {
     let mut response = Vec::new();
-    let stream = app.open(node, CaptureVolumes(volumes)).await.context("no response")?;
+    let stream = app.open(node, capture).await.context("no response")?;
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await.context("no response")?;
     let response: Result<_, String> = serde_json::from_slice(&response).context("no response")?;
     response.map_err(anyhow::Error::msg)
@@ -114,8 +115,12 @@ async fn request(app: &App, node: NodeKey, volumes: Vec<VolumeId>) -> anyhow::Re
 /// Request to capture volumes of the receiving node at one instant. The response is the time of
 /// their snapshots, or an error.
 #[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct CaptureVolumes(Vec<VolumeId>);
+#[serde(rename_all = "camelCase")]
+pub struct CaptureVolumes {
+    volumes: Vec<VolumeId>,
+    /// Whether to respond only once the snapshots are stored.
+    is_required: bool,
+}
 
 impl StreamRequest for CaptureVolumes {
     const NAME: &'static str = "captureVolumes";
@@ -124,11 +129,11 @@ impl StreamRequest for CaptureVolumes {
         let snapshots = Arc::clone(app.extension::<Snapshots>());
         let (captured, instant) = oneshot::channel();
         let task = spawn_once("snapshot", async move {
-            Box::pin(snapshots.take_for_release(&self.0, captured)).await
+            Box::pin(snapshots.take_for_release(&self.volumes, captured)).await
         });
         let response = match instant.await {
-            Ok(taken_at) => Ok(taken_at),
-            Err(_) => task.await?.map_err(|error| format!("{error:#}")),
+            Ok(taken_at) if !self.is_required => Ok(taken_at),
+            _ => task.await?.map_err(|error| format!("{error:#}")),
         };
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         Ok(stream.shutdown().await?)
