@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "427fc0b1406cd72f2d9c87ab3e9af723b259692c";
+const PINNED_COMMIT: &str = "a1e0a66ed117f38e7542c409b3ceab60cc455917";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
