@@ -243,7 +243,7 @@ fn a_rollback_with_data_restores_all_volumes_and_can_be_undone() {
 
     // Without its snapshot, a rollback changes neither the code nor the data.
     project.run("up --snapshot").ok();
-    std::fs::remove_dir_all(project.cluster[0].dir().join("snapshots")).unwrap();
+    fs::remove_dir_all(project.cluster[0].dir().join("snapshots")).unwrap();
     project.run("rollback --with-data --yes").failed(1, "there is no snapshot");
     assert_eq!(state(&project), "3 | 1 2 3 | early late ");
 }
