@@ -1256,7 +1256,9 @@ def data_rollback(size_mib):
         check_target(not seen or seen[-1] - seen[0] < 1, f"the release waited {seen[-1] - seen[0] if seen else 0:.1f} s for its snapshot")
         return task.result()
 
+    # An emulated machine loses quorum if it runs both projects.
     pause_writers()
+    conduct("stop")
     release(1, "CREATE TABLE users AS SELECT id, md5(id::text) AS email FROM generate_series(1, 1000) id; CREATE INDEX ON users (id)")
     run(f"exec web -- {fill_command('/uploads', size_mib)}")
     until("the volumes have replicas", healthy_volumes, timeout=1800)
@@ -1275,7 +1277,9 @@ def data_rollback(size_mib):
 
     run("rollback --with-data --before 3 --yes --wait-timeout 1800")
     assert run("exec web -- sh -c 'echo $(ls /uploads)'") == "file late"
-    assert run("volume export shop/uploads - | tar -t | sort | xargs") == "./ ./file ./late"
+    until("the volumes have replicas again", healthy_volumes, timeout=1800)
+    run("volume export shop/uploads uploads.tar")
+    assert (files := sh(f"tar -tf {HOME}/uploads.tar | sort | xargs")) == "./ ./file ./late", files
     sh(f"mkdir -p {HOME}/files; echo imported > {HOME}/files/file")
     run("volume import shop/uploads files --yes")
     assert run("exec web -- cat /uploads/file") == "imported"
