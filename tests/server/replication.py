@@ -1256,7 +1256,7 @@ def data_rollback(size_mib):
         check_target(not seen or seen[-1] - seen[0] < 1, f"the release waited {seen[-1] - seen[0] if seen else 0:.1f} s for its snapshot")
         return task.result()
 
-    # An emulated machine loses quorum if it runs both projects.
+    # Leave the emulated CPUs to the new project.
     pause_writers()
     conduct("stop")
     release(1, "CREATE TABLE users AS SELECT id, md5(id::text) AS email FROM generate_series(1, 1000) id; CREATE INDEX ON users (id)")
