@@ -42,6 +42,8 @@ const ORDERS: usize = 8;
 /// How long a request may be pending before the next one starts. A request that hangs would
 /// otherwise hide the end of an outage.
 const REQUEST_INTERVAL_MAX: Duration = Duration::from_secs(3);
+/// How soon a dead server's DNS record must be gone.
+const DNS_FAILOVER_MAX: Duration = Duration::from_secs(15);
 
 struct Cluster {
     /// The cluster's server VMs. The one at index N has the address 10.0.0.N+1.
@@ -57,6 +59,8 @@ type Step = (&'static str, fn(&mut Cluster));
 const STEPS: &[Step] = &[
     ("node add installs everything", add_nodes),
     ("every node serves HTTPS", serve_https),
+    ("the DNS record of a dead server is removed until it serves again", fail_over_dns),
+    ("flapping links and partitions never remove all DNS records", partition_under_dns),
     ("a plain Compose file gets two copies of each volume", deploy_orders),
     ("a rolling reboot loses no write and no stateless request", reboot_all),
     ("the site survives the loss of server 1", |cluster| cut_power(cluster, 0)),
@@ -222,6 +226,80 @@ fn request_https(ca: &Path, index: usize) -> Result<(), String> {
     curl.arg("--resolve").arg(format!("{DOMAIN}:443:{}", address(index)));
     let output = run(curl.arg(format!("https://{DOMAIN}")));
     holds(output.code == 0 && output.stdout.contains("nginx"), output)
+}
+
+/// Waits until the domain has the records of exactly these servers. Panics if it has none.
+#[track_caller]
+fn wait_for_records(servers: &[usize]) {
+    let expected: SortedSet<String> = servers.iter().copied().map(address).collect();
+    within(TIMEOUT, "the DNS records have changed", || {
+        let found = records();
+        holds(found == expected, found)
+            .inspect_err(|_| std::thread::sleep(Duration::from_millis(250)))
+    });
+}
+
+fn records() -> SortedSet<String> {
+    let output = run(Command::new("dig").args(["+short", "@10.0.0.254", DOMAIN]));
+    let found: SortedSet<String> = output.ok().lines().map(str::to_owned).collect();
+    assert!(!found.is_empty(), "{DOMAIN} has no records");
+    found
+}
+
+fn fail_over_dns(cluster: &mut Cluster) {
+    let enable = format!(
+        "conduct {} --rfc2136 10.0.0.254 --key-file {}
+        conduct domain failover {DOMAIN} 10.0.0.1 10.0.0.2 10.0.0.3",
+        cluster.ca.configure_args(),
+        cluster.ca.file("update.key").display()
+    );
+    cluster.on_laptop(&enable).ok();
+
+    let cut_at = Instant::now();
+    cluster.servers[0].power_off();
+    wait_for_records(&[1, 2]);
+    let delay = cut_at.elapsed();
+    println!("  the record was removed after {delay:.1?}");
+    assert!(delay <= DNS_FAILOVER_MAX);
+
+    cluster.servers[0].power_on();
+    wait_for_records(&[0, 1, 2]);
+    request_https(&cluster.ca.file("root.pem"), 0).unwrap();
+}
+
+fn partition_under_dns(cluster: &mut Cluster) {
+    // An isolated port still reaches the DNS server, but no other isolated port.
+    let isolate = |servers: &[usize]| {
+        for index in 0..3 {
+            let state = if servers.contains(&index) { "on" } else { "off" };
+            let change = format!("link set port{} type bridge_slave isolated {state}", index + 1);
+            run(Command::new("ip").args(change.split(' '))).ok();
+        }
+    };
+    let link = |index: usize, state: &str| {
+        run(Command::new("ip").args(["link", "set", &format!("port{}", index + 1), state])).ok();
+    };
+
+    // Each server disappears as soon as the one before it is back.
+    for index in 0..3 {
+        let others = Vec::from_iter((0..3).filter(|other| *other != index));
+        link(index, "down");
+        wait_for_records(&others);
+        link(index, "up");
+        wait_for_records(&[0, 1, 2]);
+    }
+
+    // Every server now sees both others as dead, and could remove their records.
+    isolate(&[0, 1, 2]);
+    for server in &cluster.servers {
+        server.wait_until("the server has no quorum", "conduct status 2>&1 | grep -i quarantined");
+    }
+    wait_for_records(&[0, 1, 2]);
+    isolate(&[]);
+    wait_for_records(&[0, 1, 2]);
+    for index in 0..3 {
+        wait_for_https(&cluster.ca.file("root.pem"), index);
+    }
 }
 
 /// Sends a request to the application through a server, and returns the response.
