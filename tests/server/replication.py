@@ -1331,6 +1331,22 @@ def drill():
     assert [project["name"] for project in projects] == ["replicas"]
     check_nothing_is_left()
 
+    # The isolation ends although the client is dead and the daemon is frozen.
+    isolated = lambda: re.search(r"conduct_isolation_910(\d)[^}]*expires", sh("nft list sets inet"))
+    client = int(conduct("cluster test --failover --isolate-node --yes --wait-timeout 300 > /dev/null 2>&1 & echo $!"))
+    node = int(until("a node is isolated", isolated, interval=2, timeout=600)[1])
+    frozen = daemons(node)
+    send([client], signal.SIGKILL)
+    send(frozen, signal.SIGSTOP)
+    until("the isolation has expired", lambda: not isolated(), interval=2, timeout=60)
+    send(frozen, signal.SIGKILL)
+    wait_for_replicas()
+    [abandoned] = [project["name"] for project in api(state_dir(1), "projects") if project["name"] != "replicas"]
+    api(state_dir(1), f"previews/{abandoned}", "DELETE")
+    until("the project is gone", lambda: len(api(state_dir(1), "projects")) == 1)
+    projects = api(state_dir(1), "projects")
+    check_nothing_is_left()
+
 
 def failover_during_resize():
     """The primary is partitioned while DRBD's receiver thread waits for pending writes."""
