@@ -12,8 +12,8 @@ use crate::slots::Slots;
 /// Start timeout used for specs that are no longer loaded.
 const START_TIMEOUT: TimeSpan = TimeSpan::secs(60);
 
-/// Minimum start timeout of a service that may have to recover its volume from a crash.
-const RECOVERY_TIMEOUT: TimeSpan = TimeSpan::secs(3600);
+/// Minimum start timeout of a service that may have to initialize, upgrade or recover its volume.
+const DATABASE_TIMEOUT: TimeSpan = TimeSpan::secs(3600);
 
 /// How long a starting instance may block other instances, which start one at a time. This limit
 /// applies only to specs that have never had a ready instance.
@@ -191,18 +191,17 @@ pub(crate) fn start_deadline(slots: &Slots, reported: Time, id: SlotId) -> Time 
     reported + Action::PREPARED_AGE_MAX + start_timeout(slots, id.spec) + SLACK
 }
 
-/// Returns how long an instance may take to become ready. Outside a deployment, a database that
-/// used to work gets much longer, because each attempt would start its crash recovery over.
+/// Returns how long an instance may take to become ready. A database gets much longer: another
+/// attempt would start its crash recovery over, or take a partial initialization for a complete
+/// one. Deployments do not wait that long, because they have their own deadline.
 pub(crate) fn start_timeout(slots: &Slots, spec: SpecId) -> TimeSpan {
     let Some(DesiredSpec { requirements, .. }) = slots.desired.get(&spec) else {
         return START_TIMEOUT;
     };
-    let may_recover = requirements.service().is_some()
+    let is_database = requirements.service().is_some()
         && !requirements.lifecycle.runs_once()
-        && requirements.volumes.local.iter().any(|used| !used.access.allows_replicas())
-        && slots.assignment.specs.get(&spec).is_some_and(|entry| entry.is_established)
-        && !slots.assignment.is_applying();
-    requirements.start_timeout.max(if may_recover { RECOVERY_TIMEOUT } else { TimeSpan::ZERO })
+        && requirements.volumes.local.iter().any(|used| !used.access.allows_replicas());
+    requirements.start_timeout.max(if is_database { DATABASE_TIMEOUT } else { TimeSpan::ZERO })
 }
 
 fn revoke_overdue_gates(slots: &mut Slots, cluster: &ClusterView) {

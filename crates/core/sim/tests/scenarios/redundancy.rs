@@ -163,6 +163,16 @@ fn crash_recovery_after_a_failover_may_exceed_the_start_timeout() {
 }
 
 #[test]
+fn the_first_start_on_a_volume_may_exceed_the_start_timeout() {
+    let mut sim = cluster(3);
+    let db = as_compose_service(service("db").start_timeout(TimeSpan::secs(5)));
+    let id = sim.load(db.behavior(|behavior| behavior.start = Start::Ready(secs(30)..secs(31))));
+
+    sim.until_ready(id, 1, secs(45));
+    assert_eq!(sim.starts(id).len(), 1, "{}", sim.timeline());
+}
+
+#[test]
 fn a_later_service_that_cannot_run_next_to_the_replica_is_reported() {
     let (mut sim, db) = deploy(shared("db"));
     sim.power_off(db.replica);
