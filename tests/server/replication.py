@@ -1285,7 +1285,7 @@ def data_rollback(size_mib):
     assert run("exec web -- cat /uploads/file") == "imported"
     until("the imported volume has a replica", healthy_volumes, timeout=1800)
 
-    run("down")
+    run("down -f shop.yaml")
     for name in ["data", "uploads"]:
         for copy in volumes()[name]["otherCopies"]:
             run(f"volume remove shop/{name} --copy {copy['epoch']} --yes")
