@@ -28,7 +28,7 @@ use rustix::process::{self, WaitOptions};
 use crate::cgroup::Cgroups;
 use crate::container::{Plan, exec_process};
 use crate::hangup::{GRACE_SECONDS, hang_up};
-use crate::processes::{is_shim, parse_signal, signal_by_number, supervised_pids};
+use crate::processes::{is_shim, listed_children, parse_signal, signal_by_number, supervised_pids};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ToShim};
 use crate::run_directory::{RunDir, read_json};
 use crate::shim::limit_process;
@@ -252,7 +252,12 @@ impl Target {
             Some(isolation) => {
                 let entrance =
                     NamespaceSpawner::open(self.read_pid(&self.dir.init_pid())?, isolation.user)?;
-                entrance.spawn(script, limit)?
+                match entrance.spawn(script, limit) {
+                    Ok(pid) => pid,
+                    // If the instance exits just then, the command can run although its PID was
+                    // never reported. It must still be reaped.
+                    Err(error) => listed_children(std::process::id()).pop().ok_or(error)?,
+                }
             }
             // SAFETY: this process has one thread, so no lock is held in the child.
             None => unsafe { script.pre_exec(limit) }.spawn()?.id(),

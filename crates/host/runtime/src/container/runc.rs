@@ -17,6 +17,7 @@ use conduct_helper::subprocess::{PATH_DEFAULT, find_binary, wait};
 use conduct_image::unpack::find_account;
 use conduct_model::errors::with_causes;
 use conduct_model::{FileSystemType, Hook, LimitPair, SortedMap, SortedSet, Ulimit};
+use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -125,9 +126,13 @@ impl Runc {
 
     /// Removes a container in any state. A missing container is not an error.
     pub(crate) fn delete(&self, id: &str) -> Result<(), RuncError> {
-        if !self.states.join(id).exists() {
-            return Ok(());
+        let Ok(entries) = std::fs::read_dir(self.states.join(id)) else { return Ok(()) };
+        // runc 1.1 briefly mounts its binary here for each command, and leaves it if it is killed.
+        // All other entries fail to unmount.
+        for entry in entries.flatten() {
+            let _ = umount2(&entry.path(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
         }
+
         let mut command = self.command();
         command.args(["delete", "--force", id]).stdout(Stdio::null()).stderr(Stdio::null());
         let status = run(&self.program, command, "delete", DELETE_TIMEOUT)?;

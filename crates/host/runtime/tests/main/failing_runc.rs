@@ -8,11 +8,12 @@ use conduct_model::runtime::{Adopted, RuntimeOrder};
 use conduct_model::{FileSystemType, TimeSpan};
 use conduct_runtime::detect_component_support;
 use conduct_tests::runs_long_tests;
+use nix::mount::{MsFlags, mount, umount};
 
 use crate::containers::script_image_bundle;
 use crate::host::{Host, Setup, sigkill};
 use crate::stopping::boot_time;
-use crate::tools::{eventually, have_containers, wait_until};
+use crate::tools::{eventually, have_containers, have_root, wait_until};
 
 /// Writes a shell script that stands in for runc.
 fn fake_runc(dir: &Path, text: &str) -> PathBuf {
@@ -188,4 +189,24 @@ fn outdated_runc_versions_are_rejected_and_vulnerable_ones_are_reported() {
     let found = detect("echo runc version 1.4.0");
     assert!(found.kinds.contains(&containers));
     assert!(found.warnings.iter().all(|warning| !warning.contains("runc")), "{found:?}");
+}
+
+#[tokio::test]
+async fn a_mount_that_a_killed_runc_leaves_behind_is_removed_with_the_container() {
+    if !have_containers() || !have_root() {
+        return;
+    }
+
+    let mut host = Host::new().await;
+    let bundle = script_image_bundle(&host, "exec sleep 1000", "");
+    let (instance, ..) = host.start(bundle).await;
+    let mut states = std::fs::read_dir(host.dir.instance_path(instance, "runc")).unwrap();
+    let leftover = states.next().unwrap().unwrap().path().join("runc.aB3xYz");
+    std::fs::write(&leftover, "").unwrap();
+    let none = None::<&str>;
+    mount(Some("/bin/sh"), &leftover, none, MsFlags::MS_BIND, none).unwrap();
+
+    host.kill_and_wait(instance).await;
+    assert!(umount(&leftover).is_err(), "the file is still mounted");
+    assert_eq!(host.dir.container_count(instance), 0);
 }

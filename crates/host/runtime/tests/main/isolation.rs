@@ -1,12 +1,15 @@
 //! Tests for the restrictions on isolated processes, and for the overhead of isolation.
 
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use conduct_api::{ExecOptions, SessionAction, SessionRequest};
 use conduct_model::runtime::{ExitStatus, RuntimeEvent};
 use conduct_runtime::IsolationPolicy;
 
-use crate::host::{Host, Setup, next_instance};
+use crate::host::{Host, Setup, example_binary, next_instance};
+use crate::tools::{have, have_cgroups};
 
 async fn host_with(isolation: IsolationPolicy) -> Host {
     Host::with(Setup { isolation, ..Setup::default() }).await
@@ -125,4 +128,32 @@ async fn isolation_adds_at_most_twenty_milliseconds_to_a_start() {
 
     println!("a start takes {with:?} with isolation and {without:?} without");
     assert!(with <= without + OVERHEAD_MAX, "{with:?} with isolation, {without:?} without");
+}
+
+#[tokio::test]
+async fn a_command_that_makes_its_instance_exit_at_once_is_still_reaped() {
+    if !have("strace", "strace") || !have_cgroups() {
+        return;
+    }
+
+    let mut host = Host::new().await;
+    let bundle = host.bundle("echo started; exec sleep 1000", "");
+    let (instance, ..) = host.start(bundle).await;
+    host.wait_for_lines(instance, 1).await;
+
+    // The process that has spawned the command never gets to report its PID.
+    let command = ["sh", "-c", "kill -KILL 2; exec sleep 1000"].map(str::to_owned).to_vec();
+    let action = SessionAction::Exec { command, terminal: None, options: ExecOptions::default() };
+    let request = SessionRequest { instance, component: None, action, is_admin: false };
+    let session = Command::new("strace")
+        .args(["-f", "-qq", "-o", "/dev/null", "-e", "inject=sendto:error=EINTR:when=1..60000"])
+        .arg(example_binary("helper"))
+        .arg("enter")
+        .arg(host.dir.instance_path(instance, ""))
+        .env("CONDUCT_SESSION", serde_json::to_string(&request).unwrap())
+        .output()
+        .unwrap();
+
+    host.wait_for_exit(instance).await;
+    assert_eq!(String::from_utf8_lossy(&session.stderr), "");
 }
