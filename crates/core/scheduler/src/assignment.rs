@@ -1003,6 +1003,13 @@ impl Requirements {
         self.volumes.local.iter().chain(&self.volumes.remote).map(|used| &used.name)
     }
 
+    /// Returns whether this is a long-running service that is the single writer of a volume.
+    pub(crate) fn is_database(&self) -> bool {
+        self.service().is_some()
+            && !self.lifecycle.runs_once()
+            && self.volumes.local.iter().any(|used| !used.access.allows_replicas())
+    }
+
     /// Returns a volume that prevents instances of the two specs from running concurrently.
     pub fn conflicting_volume(&self, other: &Requirements) -> Option<&VolumeName> {
         if self.project.name != other.project.name {

@@ -198,10 +198,8 @@ pub(crate) fn start_timeout(slots: &Slots, spec: SpecId) -> TimeSpan {
     let Some(DesiredSpec { requirements, .. }) = slots.desired.get(&spec) else {
         return START_TIMEOUT;
     };
-    let is_database = requirements.service().is_some()
-        && !requirements.lifecycle.runs_once()
-        && requirements.volumes.local.iter().any(|used| !used.access.allows_replicas());
-    requirements.start_timeout.max(if is_database { DATABASE_TIMEOUT } else { TimeSpan::ZERO })
+    let minimum = if requirements.is_database() { DATABASE_TIMEOUT } else { TimeSpan::ZERO };
+    requirements.start_timeout.max(minimum)
 }
 
 fn revoke_overdue_gates(slots: &mut Slots, cluster: &ClusterView) {

@@ -191,6 +191,84 @@ fn rollback_keeps_the_new_spec_and_fails_if_the_old_one_cannot_start() {
     assert_runs(&sim, &third);
 }
 
+/// Returns a project without a database or a secret, and its next release. That adds a database which
+/// takes `seconds` to initialize, and updates `front`.
+fn add_slow_database(sim: &mut Sim, seconds: u64, is_front_broken: bool) -> [PreparedProject; 2] {
+    let specs = ServiceSpecs::from([("front", (sim.publish_service(0, "front", false), 1))]);
+    let first = PreparedProject { specs, secret: sim.store_secret(0) };
+    sim.run(secs(2));
+    let request = sim.release_request(&first.specs, first.secret);
+    let request = Definition { secrets: SortedMap::new(), ..request };
+    assert_eq!(deploy(sim, request), DeploymentResult::Succeeded);
+
+    let template = sim.publish_service(0, "db", false);
+    let descriptor = (*sim.history.specs[&template].descriptor).clone();
+    let db = new_spec("store-db").configure(|own| *own = descriptor).volume("data");
+    let start = Start::Ready(secs(seconds)..secs(seconds + 1));
+    let db = sim.add_spec(db.behavior(|behavior| behavior.start = start));
+    sim.ok(0, db, Request::Load);
+    let front = sim.publish_service(0, "front", is_front_broken);
+    sim.run(secs(2));
+    let specs = ServiceSpecs::from([("db", (db, 1)), ("front", (front, 1))]);
+    let second = PreparedProject { specs, secret: first.secret };
+    [first, second]
+}
+
+#[test]
+fn a_rollback_stops_a_new_database_only_once_it_has_initialized() {
+    let mut sim = Sim::with_seed(3).start();
+    let [first, second] = add_slow_database(&mut sim, 15, true);
+    let db = second.specs["db"].0;
+    let request = sim.release_request(&second.specs, second.secret);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.until(secs(14), "the rollback starts", |world| {
+        view(world).deployments.values().any(conduct_node::Deployment::is_rolling_back)
+    });
+    sim.run(secs(3));
+    assert_eq!(sim.running_of(db).count(), 1, "{}", sim.timeline());
+
+    assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)), "{}", sim.timeline());
+    assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (0, 1));
+    assert_eq!(view(&sim).objects.version::<Secret>("store/password"), None);
+}
+
+#[test]
+fn a_new_database_keeps_initializing_while_deployments_time_out() {
+    // The project cannot end up entirely on one release.
+    let rules = ["release numbers are unique", "requests go only to instances that are ready"];
+    for is_front_broken in [false, true] {
+        let mut sim = Sim::with_seed(3).only_rules(&rules).start();
+        let [first, mut second] = add_slow_database(&mut sim, 90, is_front_broken);
+        let db = second.specs["db"].0;
+
+        let result = apply(&mut sim, &second);
+        assert!(matches!(result, DeploymentResult::Failed(_)), "{result:?}\n{}", sim.timeline());
+        assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (1, 1));
+        assert_eq!(view(&sim).objects.version::<Secret>("store/password"), Some(second.secret));
+
+        second.specs.insert("front", first.specs["front"]);
+        assert_ne!(apply(&mut sim, &second), DeploymentResult::Succeeded);
+        sim.until_ready(db, 1, secs(90));
+        assert_eq!(apply(&mut sim, &second), DeploymentResult::Succeeded);
+        assert_eq!(sim.starts(db).len(), 1, "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn an_abort_stops_a_database_that_is_initializing() {
+    let mut sim = Sim::with_seed(3).start();
+    let [_, second] = add_slow_database(&mut sim, 90, true);
+    let request = sim.release_request(&second.specs, second.secret);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(secs(10));
+
+    let record = sim.release_of(id).expect("a release").0.record;
+    let abort = RolloutCommand { number: 1, action: RolloutAction::Abort };
+    sim.command(0, Command::set(&format!("{PROJECT}/{record}"), &abort));
+    assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)), "{}", sim.timeline());
+    assert_eq!(sim.running_of(second.specs["db"].0).count(), 0);
+}
+
 fn kill_first(sim: &mut Sim, spec: SpecId) {
     let (node, instance) = sim.instances_on(&sim.all_nodes(), spec)[0];
     sim.kill_instance(node, instance);
