@@ -223,15 +223,6 @@ pub(crate) async fn follow(
         ),
     };
     let mut failure = failure.hint(hint);
-    let is_starting =
-        |service: &&ProjectService| service.state == ServiceState::Starting && service.ready == 0;
-    if release.state == ReleaseState::Failed
-        && let Some(service) = project.iter().flat_map(|own| &own.services).find(is_starting)
-    {
-        let name = &service.name;
-        failure =
-            failure.hint(format_args!("{name} is still starting. To wait for it, deploy again."));
-    }
     if release.snapshot.is_some() && release.restores.is_none() {
         let command = session.command_in(name, "rollback --with-data").await;
         failure =

@@ -462,33 +462,11 @@ impl Projects {
                     .map_err(|cause| goal.failure(cause))?;
             }
         }
-        let spared = self.spared_databases(slots, &goals);
-        let has_leftovers = stop_removed_services(slots, &goals, are_done, &spared);
+        let has_leftovers = stop_removed_services(slots, &goals, are_done);
         if are_done && !has_leftovers && deployment_mut(slots).active_steps().next().is_none() {
-            self.finish_once_stopped(slots, &spared);
+            self.finish_once_stopped(slots);
         }
         Ok(())
-    }
-
-    /// Returns the databases that an automatic rollback removes, but must not stop yet because they
-    /// may be initializing their volumes. Their next start would not notice that data is missing.
-    fn spared_databases(&self, slots: &Slots, goals: &[Goal]) -> Vec<SpecId> {
-        let deployment = slots.assignment.deployment.as_ref().expect("a deployment has started");
-        if deployment.stage == DeploymentStage::Applying
-            || self.aborted.contains(&deployment.release.record)
-        {
-            return Vec::new();
-        }
-
-        let is_spared = |spec: &SpecId| {
-            let Some(desired) = slots.desired.get(spec) else { return false };
-            let requirements = &desired.requirements;
-            desired.requested > 0
-                && requirements.is_database()
-                && slots.assignment.specs.get(spec).is_some_and(is_in_first_start)
-                && goals.iter().all(|goal| requirements.service() != Some(&goal.service))
-        };
-        deployment.specs.keys().copied().filter(is_spared).collect()
     }
 
     /// Returns whether the deployment must wait for a job that it did not start.
@@ -607,27 +585,20 @@ impl Projects {
         Ok(())
     }
 
-    /// Finishes the deployment once the instances that it has stopped have exited. A rollback fails
-    /// if one of the `spared` databases is not ready in time, and leaves it running.
-    fn finish_once_stopped(&mut self, slots: &mut Slots, spared: &[SpecId]) {
+    /// Finishes the deployment once the instances that it has stopped have exited.
+    fn finish_once_stopped(&mut self, slots: &mut Slots) {
         // The other controllers have yet to react to the release, such as by stopping cron jobs.
         if self.last_decision == slots.next_version.sequence {
             return;
         }
 
         let waited = slots.now.since(*self.finished_at.get_or_insert(slots.now));
-        // A database whose own timeout caused the rollback has had its time.
-        let is_initializing = match &deployment_mut(slots).stage {
-            DeploymentStage::RollingBack(failure) => {
-                spared.iter().any(|spec| failure.spec() != Some(*spec))
-            }
-            _ => false,
-        };
-        if !(is_any_stopping(slots) || is_initializing) || waited >= self.deadline(slots) {
+        if !is_any_stopping(slots) || waited >= self.deadline(slots) {
             let deployment = deployment_mut(slots);
-            let is_rolled_back = spared.is_empty()
-                && (deployment.specs.values())
-                    .all(|planned| planned.failed_rollbacks < ROLLBACK_ATTEMPTS_MAX);
+            let is_rolled_back = deployment
+                .specs
+                .values()
+                .all(|planned| planned.failed_rollbacks < ROLLBACK_ATTEMPTS_MAX);
             let result = match deployment.stage.clone() {
                 DeploymentStage::RollingBack(failure) if is_rolled_back => {
                     DeploymentResult::RolledBack(failure)
@@ -1008,15 +979,13 @@ impl Projects {
     /// Returns the writes that make a finished deployment's secret versions the current ones. They
     /// precede its result, so a node that sees the result also has them.
     fn secret_writes(&self, deployment: &Deployment) -> Vec<ProjectWrite> {
-        let has_failed =
-            matches!(deployment.stage, DeploymentStage::Ended(DeploymentResult::Failed(_)));
+        if !deployment.commits_secrets {
+            return Vec::new();
+        }
+
         let release = self.requests.releases.get(&deployment.release);
         let mut secrets = release.map_or_default(Release::staged_secrets);
-        secrets.retain(|name, version| match self.requests.secrets.get(name) {
-            Some(current) => deployment.commits_secrets && current != version,
-            // The services that a failed rollback leaves running need their new secrets.
-            None => deployment.commits_secrets || has_failed,
-        });
+        secrets.retain(|name, version| self.requests.secrets.get(name) != Some(&*version));
         secrets.into_iter().map(|(name, version)| ProjectWrite::Secret(name, version)).collect()
     }
 
@@ -1139,13 +1108,6 @@ fn is_launching(slots: &Slots, cluster: &ClusterView, spec: SpecId) -> bool {
     entry.is_some_and(|entry| {
         entry.instances().next().is_some() && !entry.instances().any(has_process)
     })
-}
-
-/// Returns whether a spec's first instance has started, and has neither become ready nor failed.
-fn is_in_first_start(assigned: &SpecAssignment) -> bool {
-    let is_starting =
-        |instance: &AssignedInstance| matches!(instance.phase, Phase::HoldsGate | Phase::Overdue);
-    !assigned.is_established && assigned.failed_starts == 0 && assigned.instances().any(is_starting)
 }
 
 fn count_completed(slots: &Slots, spec: SpecId) -> u32 {
@@ -1561,17 +1523,26 @@ fn finish_step(slots: &mut Slots, step: &DeploymentStep) -> Result<(), Deploymen
 /// whether any remain.
 ///
 /// Old specs of other services may still call a removed service, so it keeps running until they are
-/// updated (`are_done`). It stops earlier only if another service needs its volume or port. Only
-/// that stops a `spared` service.
-fn stop_removed_services(
-    slots: &mut Slots,
-    goals: &[Goal],
-    are_done: bool,
-    spared: &[SpecId],
-) -> bool {
+/// updated (`are_done`). It stops earlier only if another service needs its volume or port.
+fn stop_removed_services(slots: &mut Slots, goals: &[Goal], are_done: bool) -> bool {
     let specs = slots.assignment.deployment.iter().flat_map(|deployment| deployment.specs.keys());
     let runs = |spec| {
         slots.assignment.specs.get(spec).is_some_and(|entry| entry.instances().next().is_some())
+    };
+    let leftovers: Vec<(SpecId, &DesiredSpec)> = specs
+        .filter_map(|spec| Some((spec, slots.desired.get(spec)?)))
+        .filter(|(_, desired)| {
+            !goals.iter().any(|goal| desired.requirements.service() == Some(&goal.service))
+        })
+        .filter(|(spec, _)| runs(*spec) || !has_completed(slots, **spec))
+        .map(|(spec, desired)| (*spec, desired))
+        .collect();
+
+    let has_dependents = |desired: &DesiredSpec| {
+        let name = desired.requirements.service().unwrap_or_default();
+        leftovers
+            .iter()
+            .any(|(_, other)| other.depends_on.iter().any(|dependency| dependency == name))
     };
     let has_conflict = |DesiredSpec { requirements: old, .. }: &DesiredSpec| {
         goals.iter().filter_map(|goal| slots.desired.get(&goal.spec)).any(|new| {
@@ -1581,22 +1552,6 @@ fn stop_removed_services(
                     && !new.lifecycle.can_overlap
                     && old.volumes.local.is_empty()
         })
-    };
-    let leftovers: Vec<(SpecId, &DesiredSpec)> = specs
-        .filter_map(|spec| Some((spec, slots.desired.get(spec)?)))
-        .filter(|(_, desired)| {
-            !goals.iter().any(|goal| desired.requirements.service() == Some(&goal.service))
-        })
-        .filter(|(spec, _)| runs(*spec) || !has_completed(slots, **spec))
-        .filter(|(spec, desired)| !spared.contains(spec) || has_conflict(desired))
-        .map(|(spec, desired)| (*spec, desired))
-        .collect();
-
-    let has_dependents = |desired: &DesiredSpec| {
-        let name = desired.requirements.service().unwrap_or_default();
-        leftovers
-            .iter()
-            .any(|(_, other)| other.depends_on.iter().any(|dependency| dependency == name))
     };
 
     let running = leftovers.iter().filter(|(_, desired)| desired.requested > 0);

@@ -126,10 +126,13 @@ impl Runc {
 
     /// Removes a container in any state. A missing container is not an error.
     pub(crate) fn delete(&self, id: &str) -> Result<(), RuncError> {
-        let Ok(entries) = std::fs::read_dir(self.states.join(id)) else { return Ok(()) };
+        let state = self.states.join(id);
+        if !state.exists() {
+            return Ok(());
+        }
         // runc 1.1 briefly mounts its binary here for each command, and leaves it if it is killed.
         // All other entries fail to unmount.
-        for entry in entries.flatten() {
+        for entry in std::fs::read_dir(state).into_iter().flatten().flatten() {
             let _ = umount2(&entry.path(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
         }
 

@@ -149,11 +149,11 @@ async fn a_command_that_makes_its_instance_exit_at_once_is_still_reaped() {
         .args(["-f", "-qq", "-o", "/dev/null", "-e", "inject=sendto:error=EINTR:when=1..60000"])
         .arg(example_binary("helper"))
         .arg("enter")
-        .arg(host.dir.instance_path(instance, ""))
+        .arg(host.dir.instance_path(instance, "log").parent().unwrap())
         .env("CONDUCT_SESSION", serde_json::to_string(&request).unwrap())
         .output()
         .unwrap();
 
-    host.wait_for_exit(instance).await;
     assert_eq!(String::from_utf8_lossy(&session.stderr), "");
+    host.wait_for_exit(instance).await;
 }
