@@ -24,6 +24,9 @@ const QUORUM_INTERVAL: Duration = Duration::from_secs(2);
 /// the node that the CLI fails over to may not know the release yet.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 
+/// How long to follow a rollback that waits for a new database, which can take an hour.
+const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The exit status that a shell reports for a process terminated by SIGINT.
 const INTERRUPTED: Exit = Exit::Remote(130);
 
@@ -198,6 +201,17 @@ pub(crate) async fn follow(
         (_, None) => Failure::new(Exit::Failed, reason),
     };
 
+    if let Some(database) = find_initializing(&release) {
+        let abort = session.command_in(name, "rollout abort").await;
+        let failure = failure
+            .hint(format_args!(
+                "{name} is rolling back. {database} stops only once it is ready, because it may \
+                 still be initializing its volume."
+            ))
+            .hint(format_args!("To keep it, deploy again. To stop it now: {abort}"));
+        return Err(failure.into());
+    }
+
     let earlier = project
         .iter()
         .flat_map(|project| &project.releases)
@@ -229,6 +243,15 @@ pub(crate) async fn follow(
             failure.hint(format_args!("Its changes to the data remain. To undo them: {command}"));
     }
     Err(failure.into())
+}
+
+/// Returns the name of a new database that the release's rollback is waiting for.
+fn find_initializing(release: &ProjectRelease) -> Option<&str> {
+    let service = release.services.iter().find(|service| {
+        release.state == ReleaseState::RollingBack
+            && service.progress == Some(ServiceProgress::Starting)
+    });
+    Some(&service?.name)
 }
 
 /// Describes a finished rollback. It restores the release `number`, whose services can fail too.
@@ -316,7 +339,8 @@ pub(crate) async fn wait_for_verdicts(
     }
 }
 
-/// Prints a release's progress until it has finished or awaits promotion.
+/// Prints a release's progress until it has finished, awaits promotion, or its rollback has waited
+/// for a new database for some time.
 pub(crate) async fn watch(
     name: &str,
     mut release: ProjectRelease,
@@ -329,6 +353,7 @@ pub(crate) async fn watch(
     let mut checked_at = Instant::now();
     let mut has_quorum = true;
     let mut before = ProjectRelease::default();
+    let mut initializing_since = None;
     loop {
         // A node without quorum still responds, but with stale data. The readiness check makes the
         // client fail over to another node.
@@ -395,10 +420,13 @@ pub(crate) async fn watch(
         report_wait(name, &before, &release, session).await?;
         before = release.clone();
 
+        initializing_since =
+            find_initializing(&release).map(|_| initializing_since.unwrap_or_else(Instant::now));
         let waits_for_removal =
             release.kind == ReleaseKind::Purge && state == ReleaseState::Succeeded;
         if release.ended_at.is_some() && project.is_some() && !waits_for_removal
             || release.awaits_promotion()
+            || initializing_since.is_some_and(|since| since.elapsed() >= INITIALIZATION_TIMEOUT)
         {
             return Ok((project, release));
         }

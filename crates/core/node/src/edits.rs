@@ -536,6 +536,19 @@ impl<'v> Draft<'v> {
         }
         release.removed.retain(|name| !release.services.contains_key(name));
 
+        let initializing =
+            view.deployments.get(project).into_iter().flat_map(|own| own.initializing());
+        let mut names = initializing.filter_map(|spec| Some(view.project_service(spec)?.1));
+        if let Some(name) = names.find(|name| !release.services.contains_key(*name))
+            && !release.kind.is_down()
+            && release.reverts.is_none()
+        {
+            return Err(AdmissionError::InProgress(format!(
+                "{project} is rolling back, but {name} may still be initializing its volume\n\
+                 wait for it, or stop it: conduct rollout abort"
+            )));
+        }
+
         if self.history.0.len() >= RELEASES_MAX * if release.kind.is_down() { 2 } else { 1 } {
             return Err(AdmissionError::InProgress(format!(
                 "too many releases of {project} have superseded each other; wait for one to finish"

@@ -1070,6 +1070,16 @@ impl Deployment {
         matches!(self.stage, DeploymentStage::RollingBack(_))
     }
 
+    /// Returns the new databases that a rollback cannot remove until they have initialized.
+    pub fn initializing(&self) -> impl Iterator<Item = SpecId> {
+        let starting = self.specs.iter().filter(|(_, planned)| {
+            self.is_rolling_back()
+                && planned.previous_scale == 0
+                && planned.progress == Progress::Starting
+        });
+        starting.map(|(spec, _)| *spec)
+    }
+
     /// Returns the copies that the release has replaced, once it has restored the volumes.
     pub fn replaced_copies(&self) -> Option<&SortedMap<VolumeName, DataSource>> {
         match &self.restore.as_ref()?.stage {

@@ -360,7 +360,7 @@ pub struct ReleaseService {
     pub is_restarted: bool,
     pub changes: Vec<String>,
     /// Deployment progress of the service. Not set if the service is unchanged, or if the release
-    /// is rolling back or has failed.
+    /// has failed. During a rollback, only a new database that it waits for is `starting`.
     pub progress: Option<ServiceProgress>,
     /// Status message of the service's rollout.
     pub message: Option<String>,

@@ -7,7 +7,8 @@
 //! the same steps with the previous specs and secrets.
 //!
 //! A job that has started runs to completion. A later deployment or a rollback waits for it, unless the
-//! job times out, or the user aborts the release or stops the job.
+//! job times out, or the user aborts the release or stops the job. Likewise, a rollback stops a new
+//! database only once it has initialized its volume.
 //!
 //! A release that may migrate data waits for a snapshot first. A rollback with data restores the volumes
 //! first, and stops all services for the switch, so that no version sees the data of another.
@@ -435,6 +436,9 @@ impl Projects {
         for goal in &goals {
             planned_mut(slots, goal.spec);
         }
+        if deployment_mut(slots).is_rolling_back() {
+            self.track_new_databases(slots, &goals);
+        }
 
         let is_pending =
             |goal: &Goal| goal.scale > 0 && progress(slots, goal.spec) == Progress::Waiting;
@@ -467,6 +471,28 @@ impl Projects {
             self.finish_once_stopped(slots);
         }
         Ok(())
+    }
+
+    /// Marks the databases that a rollback removes as starting, for as long as they may be
+    /// initializing their volumes. If they were stopped, their next start would not notice that data
+    /// is missing.
+    fn track_new_databases(&self, slots: &mut Slots, goals: &[Goal]) {
+        let is_aborted = self.aborted.contains(&deployment_mut(slots).release.record);
+        for spec in Vec::from_iter(deployment_mut(slots).specs.keys().copied()) {
+            let Some(DesiredSpec { requirements, requested, .. }) = slots.desired.get(&spec) else {
+                continue;
+            };
+            if !requirements.is_database()
+                || goals.iter().any(|goal| requirements.service() == Some(&goal.service))
+            {
+                continue;
+            }
+
+            let is_initializing =
+                *requested > 0 && slots.assignment.specs.get(&spec).is_some_and(is_in_first_start);
+            planned_mut(slots, spec).progress =
+                if is_initializing && !is_aborted { Progress::Starting } else { Progress::Done };
+        }
     }
 
     /// Returns whether the deployment must wait for a job that it did not start.
@@ -1110,6 +1136,13 @@ fn is_launching(slots: &Slots, cluster: &ClusterView, spec: SpecId) -> bool {
     })
 }
 
+/// Returns whether a spec's first instance has started, and has neither become ready nor failed.
+fn is_in_first_start(assigned: &SpecAssignment) -> bool {
+    let is_starting =
+        |instance: &AssignedInstance| matches!(instance.phase, Phase::HoldsGate | Phase::Overdue);
+    !assigned.is_established && assigned.failed_starts == 0 && assigned.instances().any(is_starting)
+}
+
 fn count_completed(slots: &Slots, spec: SpecId) -> u32 {
     let all = slots.assignment.specs.get(&spec).into_iter().flat_map(|entry| entry.slots.values());
     all.filter(|slot| slot.content == SlotContent::Completed).count() as u32
@@ -1318,11 +1351,14 @@ fn needs_scale(slots: &Slots, cluster: &ClusterView, goal: &Goal) -> bool {
 /// Returns whether another numbered replica of the same service is starting. Replacing one of three
 /// replicas while another is missing would cost the group its majority.
 fn is_peer_starting(slots: &Slots, own: &Requirements) -> bool {
+    let leaving = slots.assignment.deployment.iter().flat_map(Deployment::initializing);
+    let leaving = SortedSet::from_iter(leaving);
     own.placement.spread.is_numbered
         && slots.desired.iter().any(|(id, other)| {
             other.requirements.name != own.name
                 && other.requirements.placement.spread.group == own.placement.spread.group
                 && progress(slots, *id) == Progress::Starting
+                && !leaving.contains(id)
         })
 }
 
@@ -1555,12 +1591,16 @@ fn stop_removed_services(slots: &mut Slots, goals: &[Goal], are_done: bool) -> b
     };
 
     let running = leftovers.iter().filter(|(_, desired)| desired.requested > 0);
-    let next = running
-        .clone()
-        .filter(|(_, desired)| has_conflict(desired) || are_done && !has_dependents(desired));
+    let is_starting = |spec: &SpecId| progress(slots, *spec) == Progress::Starting;
+    let next = running.clone().filter(|(spec, desired)| {
+        has_conflict(desired) || are_done && !has_dependents(desired) && !is_starting(spec)
+    });
     let mut next: Vec<SpecId> = next.map(|(spec, _)| *spec).collect();
     let remaining = running.clone().count();
-    if are_done && next.is_empty() && remaining == leftovers.len() {
+    let is_cycle = next.is_empty()
+        && remaining == leftovers.len()
+        && !leftovers.iter().any(|(spec, _)| is_starting(spec));
+    if are_done && is_cycle {
         next.extend(running.map(|(spec, _)| *spec));
     }
 

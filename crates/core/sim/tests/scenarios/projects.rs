@@ -233,25 +233,32 @@ fn a_rollback_stops_a_new_database_only_once_it_has_initialized() {
 }
 
 #[test]
-fn a_new_database_keeps_initializing_while_deployments_time_out() {
-    // The project cannot end up entirely on one release.
-    let rules = ["release numbers are unique", "requests go only to instances that are ready"];
-    for is_front_broken in [false, true] {
-        let mut sim = Sim::with_seed(3).only_rules(&rules).start();
-        let [first, mut second] = add_slow_database(&mut sim, 90, is_front_broken);
-        let db = second.specs["db"].0;
+fn a_new_database_keeps_initializing_while_deployments_time_out_and_the_owner_fails() {
+    let mut sim = Sim::with_seed(3).start();
+    let [first, second] = add_slow_database(&mut sim, 120, false);
+    let db = second.specs["db"].0;
+    let deploy_for = |sim: &mut Sim, seconds| {
+        let request = sim.release_request(&second.specs, second.secret);
+        let id = sim.apply(0, request).expect("the deployment is admitted");
+        sim.run(secs(seconds));
+        id
+    };
 
-        let result = apply(&mut sim, &second);
-        assert!(matches!(result, DeploymentResult::Failed(_)), "{result:?}\n{}", sim.timeline());
+    for _ in 0..2 {
+        deploy_for(&mut sim, 40);
         assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (1, 1));
-        assert_eq!(view(&sim).objects.version::<Secret>("store/password"), Some(second.secret));
+        assert_eq!(sim.change_project(0, &scale("front", 2)), None, "this would remove db");
 
-        second.specs.insert("front", first.specs["front"]);
-        assert_ne!(apply(&mut sim, &second), DeploymentResult::Succeeded);
-        sim.until_ready(db, 1, secs(90));
-        assert_eq!(apply(&mut sim, &second), DeploymentResult::Succeeded);
-        assert_eq!(sim.starts(db).len(), 1, "{}", sim.timeline());
+        let owner = *sim.events("owning").last().expect("an owner");
+        sim.kill_daemon(owner);
+        sim.start_daemon(owner);
+        sim.run(secs(15));
     }
+
+    let id = deploy_for(&mut sim, 0);
+    assert_eq!(finish(&mut sim, id), DeploymentResult::Succeeded);
+    assert_eq!(sim.starts(db).len(), 1, "{}", sim.timeline());
+    assert_runs(&sim, &second);
 }
 
 #[test]

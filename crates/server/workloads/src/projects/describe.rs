@@ -215,6 +215,13 @@ pub fn describe_release(
             }
             (ReleaseState::Deploying, Some(Progress::Starting)) => Some(ServiceProgress::Starting),
             (ReleaseState::Deploying, _) => Some(ServiceProgress::Waiting),
+            _ if current.is_some_and(|status| {
+                status.active_steps().next().is_none()
+                    && status.initializing().any(|own| own == spec)
+            }) =>
+            {
+                Some(ServiceProgress::Starting)
+            }
             _ => None,
         };
         let rollout = if progress == Some(ServiceProgress::Replacing) { rollout } else { None };
