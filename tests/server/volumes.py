@@ -103,8 +103,11 @@ def many_volumes():
         conduct(f"-p many{project} up -f {project}.yaml --wait-timeout 800")
 
     until("all have shrunk", lambda: len(sh(f"ls {STATE}/volumes/many*/*/*/mount/balloon").split()) >= 21, interval=2)
-    until("they fit", lambda: allocated_mib(f"{STATE}/volumes") <= 5120, interval=2)
-    print(f"    {allocated_mib(f'{STATE}/volumes')} MiB")
+    try:
+        until("they fit", lambda: allocated_mib(f"{STATE}/volumes") <= 5120, interval=2)
+    finally:
+        sizes = sh(f"du -xsm {STATE}/volumes/*/* | cut -f1").split()
+        print(f"    {allocated_mib(f'{STATE}/volumes')} MiB: {' '.join(sizes)}")
     for project in range(6):
         conduct(f"-p many{project} down -f {project}.yaml --volumes --yes")
     sh(f"rm -r {HOME}")
