@@ -9,7 +9,8 @@ use conduct_model::{
     ServiceChange, SortedMap, SortedSet, SpecId, TargetService, WallTime, plan,
 };
 use conduct_scheduler::{
-    DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule, SnapshotState,
+    Deployment, DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule,
+    SnapshotState,
 };
 
 use crate::admission::{check_members, rollout_in_progress_error};
@@ -537,7 +538,7 @@ impl<'v> Draft<'v> {
         release.removed.retain(|name| !release.services.contains_key(name));
 
         let initializing =
-            view.deployments.get(project).into_iter().flat_map(|own| own.initializing());
+            view.deployments.get(project).into_iter().flat_map(Deployment::initializing);
         let mut names = initializing.filter_map(|spec| Some(view.project_service(spec)?.1));
         if let Some(name) = names.find(|name| !release.services.contains_key(*name))
             && !release.kind.is_down()
