@@ -208,7 +208,7 @@ pub(crate) async fn follow(
                 "{name} is rolling back. {database} stops only once it is ready, because it may \
                  still be initializing its volume."
             ))
-            .hint(format_args!("To keep it, deploy again. To stop it now: {abort}"));
+            .hint(format_args!("To keep it, deploy it unchanged. To stop it now: {abort}"));
         return Err(failure.into());
     }
 

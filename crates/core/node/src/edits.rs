@@ -4,13 +4,13 @@
 //! or preview a request. A release is complete: it starts as a copy of the current one, including
 //! whatever that has not deployed yet. `docs/concepts/releases.md` states the rules.
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{
     DeployedService, ProjectName, ReplicaCount, RequestId, RolloutPlan, SecretId, SecretName,
     ServiceChange, SortedMap, SortedSet, SpecId, TargetService, WallTime, plan,
 };
 use conduct_scheduler::{
-    Deployment, DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule,
-    SnapshotState,
+    DeploymentResult, ProjectService, Recreate, Release, ReleaseKind, Schedule, SnapshotState,
 };
 
 use crate::admission::{check_members, rollout_in_progress_error};
@@ -537,16 +537,12 @@ impl<'v> Draft<'v> {
         }
         release.removed.retain(|name| !release.services.contains_key(name));
 
-        let initializing =
-            view.deployments.get(project).into_iter().flat_map(Deployment::initializing);
-        let mut names = initializing.filter_map(|spec| Some(view.project_service(spec)?.1));
-        if let Some(name) = names.find(|name| !release.services.contains_key(*name))
+        if let Some(name) = interrupted_database(view, project, &release)
             && !release.kind.is_down()
-            && release.reverts.is_none()
         {
             return Err(AdmissionError::InProgress(format!(
-                "{project} is rolling back, but {name} may still be initializing its volume\n\
-                 wait for it, or stop it: conduct rollout abort"
+                "{project} is rolling back, and {name} may still be initializing its volume\n\
+                 this command would interrupt it; wait for it, or stop it: conduct rollout abort"
             )));
         }
 
@@ -558,6 +554,35 @@ impl<'v> Draft<'v> {
         check_size(&release)?;
         Ok(release)
     }
+}
+
+/// Returns a new database that a rollback is waiting for, and that `release` would stop or restart.
+fn interrupted_database<'v>(
+    view: &'v View,
+    project: &ProjectName,
+    release: &Release,
+) -> Option<&'v str> {
+    let deployment = view.deployments.get(project)?;
+    let keeps_secrets = |descriptor: &Descriptor| {
+        let history = view.objects.releases(project);
+        let mut names = descriptor.secrets.iter().map(|secret| &secret.id.name);
+        history.0.get(&deployment.release).is_some_and(|failed| {
+            names.all(|name| release.secrets.get(name) == failed.secrets.get(name))
+        })
+    };
+    let keeps_running = |spec: SpecId, name: &str| {
+        release.services.get(name).is_some_and(|service| {
+            service.spec == spec
+                && service.scale() > 0
+                && service.restart < release.number
+                && view.require_descriptor(spec).is_ok_and(keeps_secrets)
+        })
+    };
+
+    deployment.initializing().find_map(|spec| {
+        let (_, name) = view.project_service(spec)?;
+        (!keeps_running(spec, name)).then_some(name)
+    })
 }
 
 fn used_secrets<'v>(

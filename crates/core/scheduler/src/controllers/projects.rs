@@ -488,8 +488,8 @@ impl Projects {
                 continue;
             }
 
-            let is_initializing =
-                *requested > 0 && slots.assignment.specs.get(&spec).is_some_and(is_in_first_start);
+            let is_initializing = *requested > 0
+                && slots.assignment.specs.get(&spec).is_some_and(is_in_first_attempt);
             planned_mut(slots, spec).progress =
                 if is_initializing && !is_aborted { Progress::Starting } else { Progress::Done };
         }
@@ -1136,11 +1136,11 @@ fn is_launching(slots: &Slots, cluster: &ClusterView, spec: SpecId) -> bool {
     })
 }
 
-/// Returns whether a spec's first instance has started, and has neither become ready nor failed.
-fn is_in_first_start(assigned: &SpecAssignment) -> bool {
+/// Returns whether a spec's instance has started, and has neither become ready nor failed.
+fn is_in_first_attempt(assigned: &SpecAssignment) -> bool {
     let is_starting =
         |instance: &AssignedInstance| matches!(instance.phase, Phase::HoldsGate | Phase::Overdue);
-    !assigned.is_established && assigned.failed_starts == 0 && assigned.instances().any(is_starting)
+    assigned.failed_starts == 0 && assigned.instances().any(is_starting)
 }
 
 fn count_completed(slots: &Slots, spec: SpecId) -> u32 {

@@ -8,8 +8,8 @@ use conduct_model::{
 };
 use conduct_node::{
     Command, CommandRejection, DataSource, Definition, DeploymentFailure, DeploymentResult,
-    DeploymentStage, FinishedRollout, ProjectChange, Recreate, Release, Reply, RolloutAction,
-    RolloutCommand, Secret, SnapshotState, View,
+    DeploymentStage, FinishedRollout, ProjectChange, ProjectService, Recreate, Release, Reply,
+    RolloutAction, RolloutCommand, Secret, SnapshotChoice, SnapshotState, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES, operator_edit};
 use conduct_sim::{ExitKind, Request, Sim, Start, World, millis, new_spec, secs};
@@ -217,19 +217,53 @@ fn add_slow_database(sim: &mut Sim, seconds: u64, is_front_broken: bool) -> [Pre
 #[test]
 fn a_rollback_stops_a_new_database_only_once_it_has_initialized() {
     let mut sim = Sim::with_seed(3).start();
-    let [first, second] = add_slow_database(&mut sim, 15, true);
+    let [first, second] = add_slow_database(&mut sim, 40, true);
     let db = second.specs["db"].0;
-    let request = sim.release_request(&second.specs, second.secret);
+    // The second time, the spec has been ready before, but its volume could be new again.
+    for _ in 0..2 {
+        let id = start_failing(&mut sim, &second);
+        sim.run(secs(20));
+        assert_eq!(sim.running_of(db).count(), 1, "{}", sim.timeline());
+
+        let result = finish(&mut sim, id);
+        assert!(matches!(result, DeploymentResult::RolledBack(_)), "{}", sim.timeline());
+        assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (0, 1));
+        assert_eq!(view(&sim).objects.version::<Secret>("store/password"), None);
+    }
+}
+
+/// Deploys a broken project, and returns once it is being rolled back.
+fn start_failing(sim: &mut Sim, project: &PreparedProject) -> RequestId {
+    let request = sim.release_request(&project.specs, project.secret);
+    let request = Definition { snapshot: SnapshotChoice::Never, ..request };
     let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(secs(1));
     sim.until(secs(14), "the rollback starts", |world| {
         view(world).deployments.values().any(conduct_node::Deployment::is_rolling_back)
     });
-    sim.run(secs(3));
-    assert_eq!(sim.running_of(db).count(), 1, "{}", sim.timeline());
+    id
+}
 
-    assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)), "{}", sim.timeline());
-    assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (0, 1));
-    assert_eq!(view(&sim).objects.version::<Secret>("store/password"), None);
+#[test]
+fn a_second_deployment_cannot_replace_or_restart_a_database_that_is_initializing() {
+    let mut sim = Sim::with_seed(3).start();
+    let [_, second] = add_slow_database(&mut sim, 90, true);
+    let other_db = sim.publish_service(0, "db", false);
+    start_failing(&mut sim, &second);
+    let other_secret = sim.store_secret(0);
+    sim.run(secs(2));
+
+    let unchanged = sim.release_request(&second.specs, second.secret);
+    let changes: [&dyn Fn(&mut ProjectService); 3] =
+        [&|db| db.spec = other_db, &|db| db.replicas = 0, &|db| db.restart = 1];
+    for change in changes {
+        let mut request = unchanged.clone();
+        change(request.services.get_mut("db").expect("a database"));
+        assert_eq!(sim.apply(0, request), None);
+    }
+    let request = sim.release_request(&second.specs, other_secret);
+    assert_eq!(sim.apply(0, request), None);
+    assert!(sim.apply(0, unchanged).is_some());
 }
 
 #[test]
@@ -259,6 +293,47 @@ fn a_new_database_keeps_initializing_while_deployments_time_out_and_the_owner_fa
     assert_eq!(finish(&mut sim, id), DeploymentResult::Succeeded);
     assert_eq!(sim.starts(db).len(), 1, "{}", sim.timeline());
     assert_runs(&sim, &second);
+}
+
+#[test]
+fn monitoring_of_an_earlier_release_pauses_until_a_new_database_has_initialized() {
+    let mut sim = Sim::with_seed(3).start();
+    let [first, second] = add_slow_database(&mut sim, 100, true);
+    let crashing = sim.publish_service(0, "front", false);
+    sim.run(secs(2));
+    let mut request = sim.release_request(&[("front", (crashing, 1))].into(), first.secret);
+    request.secrets.clear();
+    request.services.values_mut().for_each(|service| service.monitor = Release::MONITOR);
+    assert_eq!(deploy(&mut sim, request), DeploymentResult::Succeeded);
+
+    let crash_repeatedly = |sim: &mut Sim| {
+        for _ in 0..3 {
+            sim.run(secs(20));
+            kill_first(sim, crashing);
+        }
+        sim.run(secs(15));
+    };
+    let id = start_failing(&mut sim, &second);
+    crash_repeatedly(&mut sim);
+    assert_eq!(sim.running_of(second.specs["db"].0).count(), 1, "{}", sim.timeline());
+
+    assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)), "{}", sim.timeline());
+    crash_repeatedly(&mut sim);
+    assert_eq!(sim.ready(first.specs["front"].0), 1, "{}", sim.timeline());
+}
+
+#[test]
+fn a_rollback_waits_at_most_an_hour_for_a_new_database() {
+    let mut sim = Sim::with_seed(3).start();
+    let [_, second] = add_slow_database(&mut sim, 7200, true);
+    let db = second.specs["db"].0;
+    let request = sim.release_request(&second.specs, second.secret);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(secs(3590));
+    assert_eq!(sim.running_of(db).count(), 1);
+
+    assert!(matches!(finish(&mut sim, id), DeploymentResult::RolledBack(_)), "{}", sim.timeline());
+    assert_eq!((sim.running_of(db).count(), sim.starts(db).len()), (0, 1));
 }
 
 #[test]
