@@ -979,6 +979,11 @@ impl NodeType {
     }
 }
 
+/// See [`Requirements::is_database`], which does not depend on timeouts.
+pub(crate) fn is_database(descriptor: &Descriptor) -> bool {
+    requirements(descriptor, TimeSpan::ZERO, TimeSpan::ZERO).is_database()
+}
+
 /// Derives a spec's scheduling requirements from its descriptor and the default timeouts.
 fn requirements(
     descriptor: &Descriptor,

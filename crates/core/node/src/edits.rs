@@ -14,7 +14,7 @@ use conduct_scheduler::{
 };
 
 use crate::admission::{check_members, rollout_in_progress_error};
-use crate::cluster::{ReleaseHistory, SCALE_MAX};
+use crate::cluster::{ReleaseHistory, SCALE_MAX, is_database};
 use crate::requests::{AdmissionError, Definition, Edit, ProjectChange};
 use crate::view::{SpecView, View};
 
@@ -537,13 +537,8 @@ impl<'v> Draft<'v> {
         }
         release.removed.retain(|name| !release.services.contains_key(name));
 
-        if let Some(name) = interrupted_database(view, project, &release)
-            && !release.kind.is_down()
-        {
-            return Err(AdmissionError::InProgress(format!(
-                "{project} is rolling back, and {name} may still be initializing its volume\n\
-                 this command would interrupt it; wait for it, or stop it: conduct rollout abort"
-            )));
+        if !release.kind.is_down() {
+            check_databases(view, project, &release)?;
         }
 
         if self.history.0.len() >= RELEASES_MAX * if release.kind.is_down() { 2 } else { 1 } {
@@ -556,33 +551,49 @@ impl<'v> Draft<'v> {
     }
 }
 
-/// Returns a new database that a rollback is waiting for, and that `release` would stop or restart.
-fn interrupted_database<'v>(
-    view: &'v View,
+/// Rejects a release that would remove, replace or restart a database that is initializing.
+fn check_databases(
+    view: &View,
     project: &ProjectName,
     release: &Release,
-) -> Option<&'v str> {
-    let deployment = view.deployments.get(project)?;
+) -> Result<(), AdmissionError> {
+    let Some(assignment) = view.assignments.get(project) else { return Ok(()) };
+    let Some(deployment) = &assignment.deployment else { return Ok(()) };
     let keeps_secrets = |descriptor: &Descriptor| {
         let history = view.objects.releases(project);
         let mut names = descriptor.secrets.iter().map(|secret| &secret.id.name);
-        history.0.get(&deployment.release).is_some_and(|failed| {
-            names.all(|name| release.secrets.get(name) == failed.secrets.get(name))
+        history.0.get(&deployment.release).is_some_and(|current| {
+            names.all(|name| release.secrets.get(name) == current.secrets.get(name))
         })
     };
-    let keeps_running = |spec: SpecId, name: &str| {
-        release.services.get(name).is_some_and(|service| {
-            service.spec == spec
-                && service.scale() > 0
-                && service.restart < release.number
-                && view.require_descriptor(spec).is_ok_and(keeps_secrets)
-        })
-    };
+    // A deployment that has something to roll back to can only be aborted as a whole.
+    let can_stop = !(assignment.is_applying() && deployment.has_served);
 
-    deployment.initializing().find_map(|spec| {
-        let (_, name) = view.project_service(spec)?;
-        (!keeps_running(spec, name)).then_some(name)
-    })
+    for &spec in assignment.specs.keys() {
+        let Ok(descriptor) = view.require_descriptor(spec) else { continue };
+        let Some(name) = descriptor.service() else { continue };
+        if !(assignment.is_initializing(spec, &descriptor.volumes) && is_database(descriptor)) {
+            continue;
+        }
+
+        let is_allowed = release.services.get(name).is_some_and(|service| {
+            if service.is_stopped {
+                return can_stop && release.kind == ReleaseKind::Stop;
+            }
+            service.spec == spec
+                && service.replicas > 0
+                && service.restart < release.number
+                && keeps_secrets(descriptor)
+        });
+        if !is_allowed {
+            let remedy = if can_stop { format!("stop {name}") } else { "rollout abort".to_owned() };
+            return Err(AdmissionError::InProgress(format!(
+                "{name} of {project} is not ready yet, and may still be initializing its volume\n\
+                 this command would interrupt it; wait for it, or stop it: conduct {remedy}"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn used_secrets<'v>(

@@ -566,6 +566,8 @@ pub struct Volume {
     pub single_copy: Option<SingleCopy>,
     /// Whether the data originates from an import.
     pub is_imported: bool,
+    /// Whether the volume was created without data, and no database has become ready on it yet.
+    pub is_new: bool,
 }
 
 /// The reason that a volume is not replicated by default.
@@ -1004,7 +1006,7 @@ impl Requirements {
     }
 
     /// Returns whether this is a long-running service that is the single writer of a volume.
-    pub(crate) fn is_database(&self) -> bool {
+    pub fn is_database(&self) -> bool {
         self.service().is_some()
             && !self.lifecycle.runs_once()
             && self.volumes.local.iter().any(|used| !used.access.allows_replicas())
@@ -1457,6 +1459,19 @@ impl SpecAssignment {
 }
 
 impl Assignment {
+    /// Returns whether a database is on its first attempt to start on a new volume. If it were
+    /// interrupted, its next start would not notice that data is missing.
+    pub fn is_initializing(&self, database: SpecId, volumes: &VolumeUses) -> bool {
+        let is_new = |name| self.volumes.get(name).is_some_and(|volume| volume.is_new);
+        let is_starting = |instance: &AssignedInstance| {
+            matches!(instance.phase, Phase::HoldsGate | Phase::Overdue)
+        };
+        volumes.local.iter().any(|used| is_new(&used.name))
+            && self.specs.get(&database).is_some_and(|assigned| {
+                assigned.failed_starts == 0 && assigned.instances().any(is_starting)
+            })
+    }
+
     /// Maximum number of instances per project. Ensures that the placement of all instances fits in
     /// one replicated record. Specs also take up space in that record, so each counts as two extra
     /// instances.

@@ -454,6 +454,13 @@ fn handle_failed_start(
 /// for an early retry.
 fn handle_successful_start(slots: &mut Slots, spec: SpecId) {
     slots.spec_mut(spec).is_established = true;
+    let requirements = slots.desired.get(&spec).map(|desired| &desired.requirements);
+    for name in
+        requirements.iter().filter(|own| own.is_database()).flat_map(|own| own.volume_names())
+    {
+        slots.assignment.volumes.entry(name.clone()).and_modify(|volume| volume.is_new = false);
+    }
+
     if slots.assignment.specs.get(&spec).is_some_and(|entry| entry.failed_starts > 0) {
         let failures = slots.spec_mut(spec);
         let was_crash_loop = failures.is_crash_loop();

@@ -474,8 +474,7 @@ impl Projects {
     }
 
     /// Marks the databases that a rollback removes as starting, for as long as they may be
-    /// initializing their volumes. If they were stopped, their next start would not notice that data
-    /// is missing.
+    /// initializing their volumes.
     fn track_new_databases(&self, slots: &mut Slots, goals: &[Goal]) {
         let is_aborted = self.aborted.contains(&deployment_mut(slots).release.record);
         for spec in Vec::from_iter(deployment_mut(slots).specs.keys().copied()) {
@@ -488,8 +487,8 @@ impl Projects {
                 continue;
             }
 
-            let is_initializing = *requested > 0
-                && slots.assignment.specs.get(&spec).is_some_and(is_in_first_attempt);
+            let is_initializing =
+                *requested > 0 && slots.assignment.is_initializing(spec, &requirements.volumes);
             planned_mut(slots, spec).progress =
                 if is_initializing && !is_aborted { Progress::Starting } else { Progress::Done };
         }
@@ -1134,13 +1133,6 @@ fn is_launching(slots: &Slots, cluster: &ClusterView, spec: SpecId) -> bool {
     entry.is_some_and(|entry| {
         entry.instances().next().is_some() && !entry.instances().any(has_process)
     })
-}
-
-/// Returns whether a spec's instance has started, and has neither become ready nor failed.
-fn is_in_first_attempt(assigned: &SpecAssignment) -> bool {
-    let is_starting =
-        |instance: &AssignedInstance| matches!(instance.phase, Phase::HoldsGate | Phase::Overdue);
-    assigned.failed_starts == 0 && assigned.instances().any(is_starting)
 }
 
 fn count_completed(slots: &Slots, spec: SpecId) -> u32 {

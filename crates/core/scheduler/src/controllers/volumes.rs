@@ -818,6 +818,9 @@ impl VolumeStep<'_> {
                 volume.origin = Some(target.epoch);
                 volume.is_imported = false;
             }
+            volume.is_new = is_seeded
+                || kind == OperationKind::Create
+                || kind == OperationKind::Move && volume.is_new;
             volume.is_imported |= matches!(&kind, OperationKind::Restore { snapshot }
                 if conduct_model::Volume::is_import(snapshot));
             if let (Some(before), OperationKind::Move) = (volume.current.replace(target), &kind) {

@@ -191,6 +191,16 @@ fn rollback_keeps_the_new_spec_and_fails_if_the_old_one_cannot_start() {
     assert_runs(&sim, &third);
 }
 
+fn publish_slow_database(sim: &mut Sim, seconds: u64) -> SpecId {
+    let template = sim.publish_service(0, "db", false);
+    let descriptor = (*sim.history.specs[&template].descriptor).clone();
+    let db = new_spec("store-db").configure(|own| *own = descriptor).volume("data");
+    let start = Start::Ready(secs(seconds)..secs(seconds + 1));
+    let db = sim.add_spec(db.behavior(|behavior| behavior.start = start));
+    sim.ok(0, db, Request::Load);
+    db
+}
+
 /// Returns a project without a database or a secret, and its next release. That adds a database which
 /// takes `seconds` to initialize, and updates `front`.
 fn add_slow_database(sim: &mut Sim, seconds: u64, is_front_broken: bool) -> [PreparedProject; 2] {
@@ -201,12 +211,7 @@ fn add_slow_database(sim: &mut Sim, seconds: u64, is_front_broken: bool) -> [Pre
     let request = Definition { secrets: SortedMap::new(), ..request };
     assert_eq!(deploy(sim, request), DeploymentResult::Succeeded);
 
-    let template = sim.publish_service(0, "db", false);
-    let descriptor = (*sim.history.specs[&template].descriptor).clone();
-    let db = new_spec("store-db").configure(|own| *own = descriptor).volume("data");
-    let start = Start::Ready(secs(seconds)..secs(seconds + 1));
-    let db = sim.add_spec(db.behavior(|behavior| behavior.start = start));
-    sim.ok(0, db, Request::Load);
+    let db = publish_slow_database(sim, seconds);
     let front = sim.publish_service(0, "front", is_front_broken);
     sim.run(secs(2));
     let specs = ServiceSpecs::from([("db", (db, 1)), ("front", (front, 1))]);
@@ -219,17 +224,21 @@ fn a_rollback_stops_a_new_database_only_once_it_has_initialized() {
     let mut sim = Sim::with_seed(3).start();
     let [first, second] = add_slow_database(&mut sim, 40, true);
     let db = second.specs["db"].0;
-    // The second time, the spec has been ready before, but its volume could be new again.
-    for _ in 0..2 {
-        let id = start_failing(&mut sim, &second);
-        sim.run(secs(20));
-        assert_eq!(sim.running_of(db).count(), 1, "{}", sim.timeline());
+    let id = start_failing(&mut sim, &second);
+    sim.run(secs(20));
+    assert_eq!(sim.running_of(db).count(), 1, "{}", sim.timeline());
 
-        let result = finish(&mut sim, id);
-        assert!(matches!(result, DeploymentResult::RolledBack(_)), "{}", sim.timeline());
-        assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (0, 1));
-        assert_eq!(view(&sim).objects.version::<Secret>("store/password"), None);
-    }
+    let result = finish(&mut sim, id);
+    assert!(matches!(result, DeploymentResult::RolledBack(_)), "{}", sim.timeline());
+    assert_eq!((sim.running_of(db).count(), sim.ready(first.specs["front"].0)), (0, 1));
+    assert_eq!(view(&sim).objects.version::<Secret>("store/password"), None);
+
+    // The volume has been initialized now, so the next rollback has nothing to wait for.
+    let request = sim.release_request(&second.specs, second.secret);
+    let request = Definition { snapshot: SnapshotChoice::Never, ..request };
+    sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(secs(20));
+    assert_eq!((sim.running_of(db).count(), sim.starts(db).len()), (0, 2), "{}", sim.timeline());
 }
 
 /// Deploys a broken project, and returns once it is being rolled back.
@@ -244,16 +253,14 @@ fn start_failing(sim: &mut Sim, project: &PreparedProject) -> RequestId {
     id
 }
 
-#[test]
-fn a_second_deployment_cannot_replace_or_restart_a_database_that_is_initializing() {
-    let mut sim = Sim::with_seed(3).start();
-    let [_, second] = add_slow_database(&mut sim, 90, true);
+/// Asserts that only a deployment which leaves the database alone is admitted.
+#[track_caller]
+fn assert_database_is_protected(sim: &mut Sim, project: &PreparedProject) {
     let other_db = sim.publish_service(0, "db", false);
-    start_failing(&mut sim, &second);
     let other_secret = sim.store_secret(0);
     sim.run(secs(2));
 
-    let unchanged = sim.release_request(&second.specs, second.secret);
+    let unchanged = sim.release_request(&project.specs, project.secret);
     let changes: [&dyn Fn(&mut ProjectService); 3] =
         [&|db| db.spec = other_db, &|db| db.replicas = 0, &|db| db.restart = 1];
     for change in changes {
@@ -261,9 +268,75 @@ fn a_second_deployment_cannot_replace_or_restart_a_database_that_is_initializing
         change(request.services.get_mut("db").expect("a database"));
         assert_eq!(sim.apply(0, request), None);
     }
-    let request = sim.release_request(&second.specs, other_secret);
+    let request = sim.release_request(&project.specs, other_secret);
     assert_eq!(sim.apply(0, request), None);
     assert!(sim.apply(0, unchanged).is_some());
+}
+
+#[test]
+fn a_database_cannot_be_replaced_while_a_rollback_waits_for_it() {
+    let mut sim = Sim::with_seed(3).start();
+    let [_, second] = add_slow_database(&mut sim, 90, true);
+    start_failing(&mut sim, &second);
+    assert_database_is_protected(&mut sim, &second);
+}
+
+#[test]
+fn a_database_cannot_be_replaced_while_a_deployment_starts_it() {
+    let mut sim = Sim::with_seed(3).start();
+    let [_, second] = add_slow_database(&mut sim, 90, false);
+    let db = second.specs["db"].0;
+    let request = sim.release_request(&second.specs, second.secret);
+    sim.apply(0, request).expect("the deployment is admitted");
+
+    // The second round checks the deployment that has superseded the first.
+    for _ in 0..2 {
+        sim.run(secs(3));
+        let rollback = ProjectChange::Rollback { service: None, to: None };
+        assert_eq!(sim.change_project(0, &rollback), None);
+        assert_database_is_protected(&mut sim, &second);
+    }
+    assert_eq!((sim.running_of(db).count(), sim.starts(db).len()), (1, 1));
+}
+
+/// Returns a project whose first deployment has timed out while its database initializes.
+fn time_out_first_deployment(sim: &mut Sim) -> PreparedProject {
+    let specs = ServiceSpecs::from([("db", (publish_slow_database(sim, 90), 1))]);
+    let project = PreparedProject { specs, secret: sim.store_secret(0) };
+    sim.run(secs(2));
+    assert!(matches!(apply(sim, &project), DeploymentResult::Failed(_)), "{}", sim.timeline());
+    project
+}
+
+#[test]
+fn a_database_cannot_be_replaced_after_a_failed_deployment_but_can_be_stopped() {
+    let mut sim = Sim::with_seed(3).start();
+    let project = time_out_first_deployment(&mut sim);
+    assert_database_is_protected(&mut sim, &project);
+
+    change(&mut sim, &ProjectChange::Stop(vec!["db".to_owned()]));
+    assert_eq!(sim.running_of(project.specs["db"].0).count(), 0);
+    let corrected = ServiceSpecs::from([("db", (publish_slow_database(&mut sim, 1), 1))]);
+    sim.run(secs(2));
+    let request = sim.release_request(&corrected, project.secret);
+    let request = Definition { snapshot: SnapshotChoice::Never, ..request };
+    assert_eq!(deploy(&mut sim, request), DeploymentResult::Succeeded);
+}
+
+#[test]
+fn a_database_that_has_initialized_can_be_replaced_while_it_starts_again() {
+    let mut sim = Sim::with_seed(3).start();
+    let project = time_out_first_deployment(&mut sim);
+    let db = project.specs["db"].0;
+    sim.until_ready(db, 1, secs(90));
+    sim.run(secs(1));
+    kill_first(&mut sim, db);
+
+    let other = ServiceSpecs::from([("db", (publish_slow_database(&mut sim, 1), 1))]);
+    sim.run(secs(10));
+    assert_eq!((sim.running_of(db).count(), sim.ready(db)), (1, 0));
+    let project = PreparedProject { specs: other, ..project };
+    assert_eq!(apply(&mut sim, &project), DeploymentResult::Succeeded);
 }
 
 #[test]
