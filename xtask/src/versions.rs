@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "a1e0a66ed117f38e7542c409b3ceab60cc455917";
+const PINNED_COMMIT: &str = "e3e086f1cda00173018b27aa77b2f718d122eb31";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
