@@ -1374,7 +1374,7 @@ def resync_queue():
         conduct("-p large up -f large.yaml --no-wait")
     deploy_with(1)
     until("it runs", lambda: conduct("-p large exec box -- echo up"), interval=2)
-    deploy_with(2)
+    until("it has initialized", lambda: deploy_with(2) or True, interval=2)
     states = lambda: sorted(re.findall(r"cs:(SyncTarget|PausedSyncT)", read("/proc/drbd")))
     until("one resync waits", lambda: states() == ["PausedSyncT", "SyncTarget", "SyncTarget"], interval=0.2)
     wait_for_replicas()

@@ -979,9 +979,13 @@ impl NodeType {
     }
 }
 
-/// See [`Requirements::is_database`], which does not depend on timeouts.
-pub(crate) fn is_database(descriptor: &Descriptor) -> bool {
-    requirements(descriptor, TimeSpan::ZERO, TimeSpan::ZERO).is_database()
+/// See [`Assignment::is_initializing`], which does not depend on timeouts.
+pub(crate) fn is_initializing(
+    assignment: &Assignment,
+    spec: SpecId,
+    descriptor: &Descriptor,
+) -> bool {
+    assignment.is_initializing(spec, &requirements(descriptor, TimeSpan::ZERO, TimeSpan::ZERO))
 }
 
 /// Derives a spec's scheduling requirements from its descriptor and the default timeouts.

@@ -14,7 +14,7 @@ use conduct_scheduler::{
 };
 
 use crate::admission::{check_members, rollout_in_progress_error};
-use crate::cluster::{ReleaseHistory, SCALE_MAX, is_database};
+use crate::cluster::{ReleaseHistory, SCALE_MAX, is_initializing};
 use crate::requests::{AdmissionError, Definition, Edit, ProjectChange};
 use crate::view::{SpecView, View};
 
@@ -566,16 +566,17 @@ fn check_databases(
             names.all(|name| release.secrets.get(name) == current.secrets.get(name))
         })
     };
-    // A deployment that has something to roll back to can only be aborted as a whole.
-    let can_stop = !(assignment.is_applying() && deployment.has_served);
 
     for &spec in assignment.specs.keys() {
         let Ok(descriptor) = view.require_descriptor(spec) else { continue };
         let Some(name) = descriptor.service() else { continue };
-        if !(assignment.is_initializing(spec, &descriptor.volumes) && is_database(descriptor)) {
+        if !is_initializing(assignment, spec, descriptor) {
             continue;
         }
 
+        // An update that adds the database can only be aborted as a whole.
+        let is_added = deployment.specs.get(&spec).is_some_and(|own| own.previous_scale == 0);
+        let can_stop = !(is_added && assignment.is_applying() && deployment.has_served);
         let is_allowed = release.services.get(name).is_some_and(|service| {
             if service.is_stopped {
                 return can_stop && release.kind == ReleaseKind::Stop;
@@ -588,8 +589,8 @@ fn check_databases(
         if !is_allowed {
             let remedy = if can_stop { format!("stop {name}") } else { "rollout abort".to_owned() };
             return Err(AdmissionError::InProgress(format!(
-                "{name} of {project} is not ready yet, and may still be initializing its volume\n\
-                 this command would interrupt it; wait for it, or stop it: conduct {remedy}"
+                "this command would interrupt {name}, which may still be initializing its volume\n\
+                 wait until it is ready, or stop it: conduct {remedy} --project {project}"
             )));
         }
     }

@@ -566,7 +566,7 @@ pub struct Volume {
     pub single_copy: Option<SingleCopy>,
     /// Whether the data originates from an import.
     pub is_imported: bool,
-    /// Whether the volume was created without data, and no database has become ready on it yet.
+    /// Whether the volume was created rather than restored, and no database has become ready on it.
     pub is_new: bool,
 }
 
@@ -1005,11 +1005,17 @@ impl Requirements {
         self.volumes.local.iter().chain(&self.volumes.remote).map(|used| &used.name)
     }
 
-    /// Returns whether this is a long-running service that is the single writer of a volume.
-    pub fn is_database(&self) -> bool {
-        self.service().is_some()
-            && !self.lifecycle.runs_once()
-            && self.volumes.local.iter().any(|used| !used.access.allows_replicas())
+    /// Returns the volumes of which this is the single writer, if it is a long-running service.
+    pub(crate) fn database_volumes(&self) -> impl Iterator<Item = &VolumeName> {
+        let is_long_running = self.service().is_some() && !self.lifecycle.runs_once();
+        let local = self.volumes.local.iter();
+        local
+            .filter(move |used| is_long_running && !used.access.allows_replicas())
+            .map(|used| &used.name)
+    }
+
+    pub(crate) fn is_database(&self) -> bool {
+        self.database_volumes().next().is_some()
     }
 
     /// Returns a volume that prevents instances of the two specs from running concurrently.
@@ -1459,15 +1465,15 @@ impl SpecAssignment {
 }
 
 impl Assignment {
-    /// Returns whether a database is on its first attempt to start on a new volume. If it were
+    /// Returns whether `spec` is a database on its first attempt to start on a new volume. If it were
     /// interrupted, its next start would not notice that data is missing.
-    pub fn is_initializing(&self, database: SpecId, volumes: &VolumeUses) -> bool {
+    pub fn is_initializing(&self, spec: SpecId, requirements: &Requirements) -> bool {
         let is_new = |name| self.volumes.get(name).is_some_and(|volume| volume.is_new);
         let is_starting = |instance: &AssignedInstance| {
             matches!(instance.phase, Phase::HoldsGate | Phase::Overdue)
         };
-        volumes.local.iter().any(|used| is_new(&used.name))
-            && self.specs.get(&database).is_some_and(|assigned| {
+        requirements.database_volumes().any(is_new)
+            && self.specs.get(&spec).is_some_and(|assigned| {
                 assigned.failed_starts == 0 && assigned.instances().any(is_starting)
             })
     }

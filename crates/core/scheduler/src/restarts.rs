@@ -450,17 +450,27 @@ fn handle_failed_start(
     }
 }
 
+/// Records that a ready database has initialized its volumes, unless it shares them with a writer
+/// that has never been ready.
+fn mark_initialized(slots: &mut Slots, spec: SpecId) {
+    let Slots { assignment, desired, .. } = slots;
+    for name in desired.get(&spec).iter().flat_map(|own| own.requirements.database_volumes()) {
+        let awaits_writer = desired.iter().any(|(id, other)| {
+            other.requested > 0
+                && other.requirements.database_volumes().any(|written| written == name)
+                && !assignment.specs.get(id).is_some_and(|assigned| assigned.is_established)
+        });
+        if let Some(volume) = assignment.volumes.get_mut(name) {
+            volume.is_new &= awaits_writer;
+        }
+    }
+}
+
 /// Resets the spec's backoff after an instance becomes ready, and marks other crash-looping specs
 /// for an early retry.
 fn handle_successful_start(slots: &mut Slots, spec: SpecId) {
     slots.spec_mut(spec).is_established = true;
-    let requirements = slots.desired.get(&spec).map(|desired| &desired.requirements);
-    for name in
-        requirements.iter().filter(|own| own.is_database()).flat_map(|own| own.volume_names())
-    {
-        slots.assignment.volumes.entry(name.clone()).and_modify(|volume| volume.is_new = false);
-    }
-
+    mark_initialized(slots, spec);
     if slots.assignment.specs.get(&spec).is_some_and(|entry| entry.failed_starts > 0) {
         let failures = slots.spec_mut(spec);
         let was_crash_loop = failures.is_crash_loop();

@@ -488,7 +488,7 @@ impl Projects {
             }
 
             let is_initializing =
-                *requested > 0 && slots.assignment.is_initializing(spec, &requirements.volumes);
+                *requested > 0 && slots.assignment.is_initializing(spec, requirements);
             planned_mut(slots, spec).progress =
                 if is_initializing && !is_aborted { Progress::Starting } else { Progress::Done };
         }

@@ -4,7 +4,7 @@
 use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
     RateLimit, Replica, RequestId, Restart, RolloutPlan, SortedMap, SpecId, Strategy, TimeSpan,
-    Traffic, WallTime,
+    Traffic, VolumeAccess, WallTime,
 };
 use conduct_node::{
     Command, CommandRejection, DataSource, Definition, DeploymentFailure, DeploymentResult,
@@ -191,10 +191,15 @@ fn rollback_keeps_the_new_spec_and_fails_if_the_old_one_cannot_start() {
     assert_runs(&sim, &third);
 }
 
+fn shared_with(service: &str) -> VolumeAccess {
+    VolumeAccess::SharedWith(vec![format!("{PROJECT}-{service}")])
+}
+
 fn publish_slow_database(sim: &mut Sim, seconds: u64) -> SpecId {
     let template = sim.publish_service(0, "db", false);
     let descriptor = (*sim.history.specs[&template].descriptor).clone();
     let db = new_spec("store-db").configure(|own| *own = descriptor).volume("data");
+    let db = db.configure(|own| own.volumes.local[0].access = shared_with("front"));
     let start = Start::Ready(secs(seconds)..secs(seconds + 1));
     let db = sim.add_spec(db.behavior(|behavior| behavior.start = start));
     sim.ok(0, db, Request::Load);
@@ -321,6 +326,27 @@ fn a_database_cannot_be_replaced_after_a_failed_deployment_but_can_be_stopped() 
     let request = sim.release_request(&corrected, project.secret);
     let request = Definition { snapshot: SnapshotChoice::Never, ..request };
     assert_eq!(deploy(&mut sim, request), DeploymentResult::Succeeded);
+}
+
+#[test]
+fn another_user_of_the_volume_that_is_ready_does_not_end_the_protection_of_a_database() {
+    for access in [VolumeAccess::ReadOnly, shared_with("db")] {
+        let mut sim = Sim::with_seed(3).start();
+        let mut project = time_out_first_deployment(&mut sim);
+        let template = sim.publish_service(0, "front", false);
+        let descriptor = (*sim.history.specs[&template].descriptor).clone();
+        let backup = new_spec("store-front").configure(|own| *own = descriptor);
+        let backup = backup.volume("data").volume("backups");
+        let backup = sim.add_spec(backup.configure(|own| own.volumes.local[0].access = access));
+        sim.ok(0, backup, Request::Load);
+        sim.run(secs(2));
+
+        project.specs.insert("front", (backup, 1));
+        let request = sim.release_request(&project.specs, project.secret);
+        sim.apply(0, request).expect("the deployment is admitted");
+        sim.until_ready(backup, 1, secs(15));
+        assert_database_is_protected(&mut sim, &project);
+    }
 }
 
 #[test]
