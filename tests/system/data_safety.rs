@@ -351,3 +351,43 @@ fn commands_use_the_chosen_env_file_and_down_protects_unknown_services() {
     assert_eq!(down.ok(), "live is down.\n");
     assert!(down.stderr.starts_with("Removing live from cluster "), "{down:?}");
 }
+
+#[test]
+fn a_volume_whose_initialization_was_interrupted_is_not_reused_silently() {
+    if !images::available() {
+        return;
+    }
+    let file = |volume: &str, check: &str| {
+        format!(
+            "
+services:
+  db:
+    image: busybox
+    command: sleep 9999
+    stop_signal: KILL
+    healthcheck: {{test: '{check}', interval: 1s, retries: 1000}}
+    volumes: ['{volume}:/{volume}']
+volumes: {{{volume}: {{x-conduct: {{snapshots: false}}}}}}
+"
+        )
+    };
+    let warning = "the first start on the volume shop/new was interrupted";
+    let project = Project::new(&file("old", "true"));
+    project.run("up").ok();
+
+    project.write("compose.yaml", &file("new", "false"));
+    project.run("up --no-wait").ok();
+    eventually("db runs on the new volume", || {
+        holds(project.run("exec db -- test -d /new").code == Some(0), ())
+    });
+    project.write("compose.yaml", &file("new", "true"));
+    project.run("up").failed(5, "conduct rollout abort --project shop");
+
+    project.run("rollout abort --project shop").ok();
+    let up = project.run("up");
+    assert!(up.stderr.contains(warning), "{up:?}");
+    up.ok();
+    let up = project.run("up --force-recreate");
+    assert!(!up.stderr.contains(warning), "{up:?}");
+    up.ok();
+}

@@ -67,12 +67,12 @@ pub use conduct_model::ServiceChange;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, Recreate, covers, matches};
 pub use conduct_scheduler::{
     AutoscaleDecision, Autoscaling, Cause, CopyState, CronPolicy, DataSnapshot, DataSource,
-    Decision, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage, InstanceState,
-    LoadSample, Location, NEARBY_MAX, Operation, OperationKind, Policies, Progress, ProjectService,
-    Release, ReleaseId, ReleaseKind, RestoreStage, RoleMatching, Rollout, RolloutAction,
-    RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule,
-    ScheduleControl, ServiceFailure, SingleCopy, SnapshotState, Stage, StopReason, Verdict, Volume,
-    VolumeAction, VolumeFailure, VolumeReplica, VolumeRequest,
+    Decision, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage, Initialization,
+    InstanceState, LoadSample, Location, NEARBY_MAX, Operation, OperationKind, Policies, Progress,
+    ProjectService, Release, ReleaseId, ReleaseKind, RestoreStage, RoleMatching, Rollout,
+    RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState,
+    Runs, Schedule, ScheduleControl, ServiceFailure, SingleCopy, SnapshotState, Stage, StopReason,
+    Verdict, Volume, VolumeAction, VolumeFailure, VolumeReplica, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

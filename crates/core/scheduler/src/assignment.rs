@@ -566,8 +566,18 @@ pub struct Volume {
     pub single_copy: Option<SingleCopy>,
     /// Whether the data originates from an import.
     pub is_imported: bool,
-    /// Whether the volume was created rather than restored, and no database has become ready on it.
-    pub is_new: bool,
+    pub initialization: Initialization,
+}
+
+/// Progress of a database's first start on a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Initialization {
+    /// A database has become ready on the volume, or the volume was restored.
+    #[default]
+    Done,
+    Pending,
+    /// A database was stopped before it first became ready, so data may be missing.
+    Interrupted,
 }
 
 /// The reason that a volume is not replicated by default.
@@ -1468,7 +1478,11 @@ impl Assignment {
     /// Returns whether `spec` is a database on its first attempt to start on a new volume. If it were
     /// interrupted, its next start would not notice that data is missing.
     pub fn is_initializing(&self, spec: SpecId, requirements: &Requirements) -> bool {
-        let is_new = |name| self.volumes.get(name).is_some_and(|volume| volume.is_new);
+        let is_new = |name| {
+            self.volumes
+                .get(name)
+                .is_some_and(|volume| volume.initialization != Initialization::Done)
+        };
         let is_starting = |instance: &AssignedInstance| {
             matches!(instance.phase, Phase::HoldsGate | Phase::Overdue)
         };

@@ -48,12 +48,12 @@ mod volume_access;
 pub use assignment::{
     AppliedScale, AssignedInstance, Assignment, AutoscaleDecision, Cause, ComponentKinds,
     DataRestore, DataSource, Deployment, DeploymentFailure, DeploymentResult, DeploymentStage,
-    DeploymentStep, DesiredSpec, DesiredState, Epoch, LoadId, Location, Operation, OperationKind,
-    Phase, PlannedSpec, Progress, Recreate, ReleaseId, Requirements, RestoreStage, Rollout,
-    RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Scale, ScaleChange,
-    ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StartedJob, StopReason,
-    Switchover, Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure, VolumeFilter,
-    VolumeReplica, Watch, spec_hash,
+    DeploymentStep, DesiredSpec, DesiredState, Epoch, Initialization, LoadId, Location, Operation,
+    OperationKind, Phase, PlannedSpec, Progress, Recreate, ReleaseId, Requirements, RestoreStage,
+    Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Scale,
+    ScaleChange, ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StartedJob,
+    StopReason, Switchover, Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure,
+    VolumeFilter, VolumeReplica, Watch, spec_hash,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{

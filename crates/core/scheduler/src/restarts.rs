@@ -3,8 +3,8 @@
 use conduct_model::{Restart, SpecId, Time, TimeSpan};
 
 use crate::assignment::{
-    AssignedInstance, Cause, DesiredSpec, Outcome, Phase, Slot, SlotContent, SlotId,
-    SpecAssignment, StopReason, StrandedInstance, Termination,
+    AssignedInstance, Cause, DesiredSpec, Initialization, Outcome, Phase, Slot, SlotContent,
+    SlotId, SpecAssignment, StopReason, StrandedInstance, Termination,
 };
 use crate::backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 use crate::cluster_view::{
@@ -460,8 +460,8 @@ fn mark_initialized(slots: &mut Slots, spec: SpecId) {
                 && other.requirements.database_volumes().any(|written| written == name)
                 && !assignment.specs.get(id).is_some_and(|assigned| assigned.is_established)
         });
-        if let Some(volume) = assignment.volumes.get_mut(name) {
-            volume.is_new &= awaits_writer;
+        if !awaits_writer && let Some(volume) = assignment.volumes.get_mut(name) {
+            volume.initialization = Initialization::Done;
         }
     }
 }

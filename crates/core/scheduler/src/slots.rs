@@ -14,8 +14,8 @@ use conduct_model::{
 
 use crate::assignment::{
     AppliedScale, AssignedInstance, Assignment, DesiredSpec, DesiredState, Epoch, IdleReplica,
-    LoadId, Phase, Scale, Slot, SlotContent, SlotId, SpecAssignment, StopReason, Version,
-    VolumeFilter, node_hash, spec_hash,
+    Initialization, LoadId, Phase, Scale, Slot, SlotContent, SlotId, SpecAssignment, StopReason,
+    Version, VolumeFilter, node_hash, spec_hash,
 };
 use crate::backoff::CrashLoops;
 use crate::cluster_view::Rejection;
@@ -549,7 +549,25 @@ impl Slots {
         let assigned = self.assignment.slot(id).and_then(Slot::assigned).copied();
         if let Some(assigned) = assigned {
             self.publish(id, &assigned, Decision::Stopping(reason));
+            if self.may_have_started(id, &assigned) {
+                self.record_interruption(id.spec);
+            }
             self.set_phase(id, Phase::Stopping(reason));
+        }
+    }
+
+    /// Marks the new volumes of a database that is stopped during its first start.
+    fn record_interruption(&mut self, spec: SpecId) {
+        let Some(DesiredSpec { requirements, .. }) = self.desired.get(&spec) else { return };
+        if !self.assignment.is_initializing(spec, requirements) {
+            return;
+        }
+        for name in requirements.database_volumes() {
+            if let Some(volume) = self.assignment.volumes.get_mut(name)
+                && volume.initialization == Initialization::Pending
+            {
+                volume.initialization = Initialization::Interrupted;
+            }
         }
     }
 

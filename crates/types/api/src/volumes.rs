@@ -49,6 +49,8 @@ pub struct Volume {
     pub has_release_snapshots: bool,
     /// Whether the data originates from an import.
     pub is_imported: bool,
+    /// Whether a database was stopped during its first start on the volume, and has not been ready since.
+    pub is_interrupted: bool,
     /// Whether a Compose file sets the volume's `name`, by which other projects can find it.
     pub is_named: bool,
     /// Whether a token with a project scope has access to the volume.

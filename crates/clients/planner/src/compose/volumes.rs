@@ -207,6 +207,13 @@ pub(super) async fn check_volumes(
         }
         for (name, volume) in &service.volumes {
             let id = format!("{project}/{name}");
+            if existing.host(name).is_some() && existing.0[name].is_interrupted {
+                let remove = session.command(&format!("volume remove {id}"));
+                session.output.warning(format!(
+                    "the first start on the volume {id} was interrupted, so {label} may find partial \
+                     data; to start over, stop the services that use it and run: {remove}"
+                ));
+            }
             let Some(host) = existing.host(name) else {
                 let mut unused = existing.0.keys().filter(|name| !is_used(name));
                 if volume.is_external {

@@ -19,9 +19,9 @@ use conduct_model::{
 
 use super::interface::{Controller, Effect};
 use crate::assignment::{
-    AssignedInstance, Assignment, DataRestore, DataSource, DeploymentStage, DesiredState, Location,
-    Operation, OperationKind, Phase, Prng, RestoreStage, SlotId, StopReason, Switchover, Version,
-    Volume, VolumeDecision, VolumeFailure, VolumeReplica,
+    AssignedInstance, Assignment, DataRestore, DataSource, DeploymentStage, DesiredState,
+    Initialization, Location, Operation, OperationKind, Phase, Prng, RestoreStage, SlotId,
+    StopReason, Switchover, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica,
 };
 use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection, Resource};
 use crate::explain::{Decision, DecisionEvent};
@@ -817,10 +817,10 @@ impl VolumeStep<'_> {
             if is_seeded || kind == OperationKind::Create {
                 volume.origin = Some(target.epoch);
                 volume.is_imported = false;
+                volume.initialization = Initialization::Pending;
+            } else if kind != OperationKind::Move {
+                volume.initialization = Initialization::Done;
             }
-            volume.is_new = is_seeded
-                || kind == OperationKind::Create
-                || kind == OperationKind::Move && volume.is_new;
             volume.is_imported |= matches!(&kind, OperationKind::Restore { snapshot }
                 if conduct_model::Volume::is_import(snapshot));
             if let (Some(before), OperationKind::Move) = (volume.current.replace(target), &kind) {

@@ -27,8 +27,8 @@ use conduct_model::previews::{is_preview, is_temporary};
 use conduct_model::{Digest, RequestId, SortedSet, SpecId, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Command, CopyState, OperationKind, QuotaRequest, RemovedVolume, SingleCopy, Status, View,
-    VolumeAction, VolumeFailure, VolumeRequest, VolumeView, covers,
+    Command, CopyState, Initialization, OperationKind, QuotaRequest, RemovedVolume, SingleCopy,
+    Status, View, VolumeAction, VolumeFailure, VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
 
@@ -628,7 +628,8 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
         possible_loss,
         is_unprotected: is_unprotected == Some(true),
         has_release_snapshots: has_release_snapshots(view, id),
-        is_imported: volume.decided.as_ref().is_some_and(|decided| decided.is_imported),
+        is_imported: decided.is_imported,
+        is_interrupted: decided.initialization == Initialization::Interrupted,
         is_named: view.specs.values().flat_map(|spec| &spec.descriptor).any(|user| {
             user.project.name == id.project && user.named_volumes.contains(&id.name)
                 || user.volumes.external.get(&id.name) == Some(id)
