@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "e3e086f1cda00173018b27aa77b2f718d122eb31";
+const PINNED_COMMIT: &str = "a2df69b2b055cb06ff8095e5c801c3e7e5e33dc5";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
