@@ -378,7 +378,7 @@ volumes: {{{volume}: {{x-conduct: {{snapshots: false}}}}}}
     project.write("compose.yaml", &file("new", "false"));
     project.run("up --no-wait").ok();
     eventually("db runs on the new volume", || {
-        holds(project.run("exec db -- test -d /new").code == Some(0), ())
+        holds(project.run("exec db -- test -d /new").code == 0, ())
     });
     project.write("compose.yaml", &file("new", "true"));
     project.run("up").failed(5, "conduct rollout abort --project shop");
