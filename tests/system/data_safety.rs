@@ -384,10 +384,7 @@ volumes: {{{volume}: {{x-conduct: {{snapshots: false}}}}}}
     project.run("up").failed(5, "conduct rollout abort --project shop");
 
     project.run("rollout abort --project shop").ok();
-    let up = project.run("up");
-    assert!(up.stderr.contains(warning), "{up:?}");
-    up.ok();
-    let up = project.run("up --force-recreate");
-    assert!(!up.stderr.contains(warning), "{up:?}");
-    up.ok();
+    project.run("up").failed(2, warning);
+    project.run("up --yes").ok();
+    project.run("up --force-recreate").ok();
 }

@@ -95,8 +95,8 @@ pub(crate) struct Args {
     /// Do not take a snapshot before a release that may migrate data
     #[arg(long, conflicts_with = "snapshot")]
     no_snapshot: bool,
-    /// Do not ask before deleting many files from a volume, or before an import. This does not
-    /// approve secret commands
+    /// Do not ask before deleting many files from a volume, using a partly initialized volume, or
+    /// an import. This does not approve secret commands
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -222,6 +222,12 @@ async fn read_and_deploy(args: &Args, session: &mut Session<'_>) -> Result<Exit,
     Ok(exit)
 }
 
+fn uses_interrupted_volume(plan: &Plan<'_>) -> bool {
+    let names = plan.steps.iter().flat_map(|step| step.service.volumes.keys());
+    let mut volumes = names.filter_map(|name| plan.volumes.0.get(name));
+    volumes.any(|volume| volume.is_interrupted && volume.copy.is_some())
+}
+
 async fn deploy(
     args: &Args,
     files: &LoadedProject,
@@ -268,6 +274,9 @@ async fn deploy(
 
     warn_about_orphaned_volumes(&project.name, &plan, session);
     confirm_deletions(&project.name, &plan.deletions, args.yes, session).await?;
+    if uses_interrupted_volume(&plan) {
+        session.confirm(args.yes, "This deployment uses a volume that may hold partial data.")?;
+    }
     match Box::pin(load_and_unpack(&plan, session)).await {
         Err(Error::Client(error)) if error.code() == Some(LAYERS_MISSING) => {
             session.output.note("The cluster has lost an image layer. Transferring it again.");
